@@ -37,11 +37,13 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 
 
 class Replayer:
-    """Replays a store's write-ahead log (WAL) into the store's snapshot.
+    """Replays a store's write-ahead log (WAL) into bkctl's private snapshot of the store's files.
 
-    Subclasses can also apply the Raft log. `Source` calls `start`, `pinned`, `replay` and `close`,
-    in that order. If `is_led` is true, several stores are replayed together, and their coordinator
-    calls `replay` instead.
+    This makes unflushed writes readable. Subclasses can also apply the Raft log.
+
+    `Source`, which opens the store, calls `start`, `pinned`, `replay` and `close`, in that order. A
+    subclass sets `is_led` if several stores are replayed together; the code that coordinates those
+    stores then calls `replay` instead.
 
     The methods raise CorruptionError for a corrupt log, SourceError for unreadable files, and
     StorageError if the snapshot directory is full.
@@ -85,19 +87,22 @@ def _ignore_warning(message: str) -> None:
 
 
 class SourceOptions(Struct, frozen=True):
-    """Options for opening a store.
+    """Options for opening a TiKV store.
 
-    `work_dir` holds the temporary store snapshot, and `wal_dir` is the WAL directory. With
-    `point_in_time`, a corrupt tail of the MANIFEST or WAL is ignored, as TiKV would; otherwise it
-    is an error. `api_version` overrides the store's own. `raft_log` selects how much of the Raft
-    log is applied, and `raft_dir` is its directory if that is not next to the KV RocksDB
-    (`bkctl.cluster.replayed_store`).
-
-    `master_key` is the key file of a store that is encrypted at rest, or None to use the one in
-    TiKV's configuration. `warn` is called if the key file has unsafe permissions.
-
-    With `salvages`, corrupt SST files are not an error, and `Source.lost` lists the affected keys.
-    `store_id` identifies the store if its identity record is lost.
+    - `path`: the TiKV data directory or RocksDB directory.
+    - `work_dir`: the directory for the temporary store snapshot.
+    - `wal_dir`: the WAL directory, or None to find it automatically.
+    - `point_in_time`: whether to ignore a corrupt tail of the MANIFEST or WAL, as TiKV would,
+      instead of failing.
+    - `api_version`: the TiKV API version to assume instead of the store's own.
+    - `raft_log`: how much of the Raft log is applied (see `bkctl.cluster.replayed_store`).
+    - `raft_dir`: the Raft log's directory, if that is not next to the KV RocksDB.
+    - `master_key`: the key file of a store that is encrypted at rest, or None to use the one in
+      TiKV's configuration.
+    - `salvages`: whether to tolerate corrupt SST files. `Source.lost` then lists the affected
+      keys.
+    - `store_id`: the store's ID, for use if its identity record is lost.
+    - `warn`: a function that is called if the key file has unsafe permissions.
     """
 
     path: Path
@@ -114,13 +119,15 @@ class SourceOptions(Struct, frozen=True):
 
 
 class Source:
-    """An open store, read through one consistent snapshot; a context manager.
+    """An open TiKV store, read through one consistent snapshot of its files; a context manager.
 
-    `db_dir` is the snapshot directory, which any process can open with `Database`. `path` and
-    `manifest` are the store's own database directory and MANIFEST, for messages. `is_live` is true
-    if another process had the store open at snapshot time, and `lineage` is its state at that time.
-    `unknown_files` are SST files that the MANIFEST never mentions, and `blob_files` are Titan's
-    blob files. `lost` lists the key ranges lost to corruption when salvaging.
+    - `db_dir`: the snapshot directory, which any process can open with `Database`.
+    - `path`, `manifest`: the store's own database directory and MANIFEST, for messages.
+    - `is_live`: whether another process had the store open at snapshot time.
+    - `lineage`: RocksDB's state at that time, from which a later backup detects changes.
+    - `unknown_files`: the SST files that the MANIFEST never mentions.
+    - `blob_files`: Titan's blob files.
+    - `lost`: the key ranges lost to corruption, if the store was opened in salvage mode.
     """
 
     place = ""
@@ -154,17 +161,17 @@ class Source:
             self._replayer.close()
             _close_dictionaries(layout)
             raise
-        view = self._view
-        self.db_dir, self.path, self.manifest = view.db_dir, view.source, view.manifest
-        self.is_live, self.lineage = view.is_live, view.lineage
-        self.unknown_files, self.blob_files = view.unknown_files, view.blob_files
+        snapshot = self._view
+        self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
+        self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
+        self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
             if options.salvages:
-                self.lost = (*heal(view), *lost_values(view.lost_blobs))
-            self._replayer.pinned(view)
+                self.lost = (*heal(snapshot), *lost_values(snapshot.lost_blobs))
+            self._replayer.pinned(snapshot)
             if not self._replayer.is_led:
-                if self._replayer.has_work(view):
-                    with view.replaying() as folder:
+                if self._replayer.has_work(snapshot):
+                    with snapshot.replaying() as folder:
                         self._replayer.replay(folder, self.path)
                 self._identify()
         except BaseException:
@@ -200,7 +207,12 @@ class Source:
             raise
 
     def _find_api_version(self, given: int | None) -> None:
-        """Determine the API version; the identity record does not distinguish V1 from V1TTL."""
+        """Set the store's TiKV API version in `ident`, using the user's choice `given` if there is
+        one.
+
+        The store's identity record does not distinguish V1 from V1TTL, so TiKV's configuration file
+        decides between them. `is_ttl_known` is false if that file is needed but missing.
+        """
         self.is_ttl_known = True
         if given is None and self.ident.api_version == API_V1:
             config = read_tikv_config(self.path)
@@ -279,9 +291,9 @@ class Source:
         return self._has_regions
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the Region records in the raft CF.
+        """Yield the key and value of each Region state record in the store's raft column family.
 
-        Raise SourceError if the store has no raft CF.
+        Raise SourceError if the store has no such column family.
         """
         return self.raft_records(REGION_STATE_PREFIX, REGION_STATE_END)
 
@@ -290,9 +302,10 @@ class Source:
         return self.records("raft", lower, upper)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of a column family in `[lower, upper)`, which must be small.
+        """Yield the keys and values of a column family in `[lower, upper)`; meant for metadata.
 
-        Raise SourceError if the column family does not exist.
+        Raise SourceError if the column family does not exist, and CorruptionError if a record is
+        larger than 1 MiB.
         """
         self.require(family)
         with self._locating_crash():

@@ -45,7 +45,9 @@ _EMPTY_FILTER = 5
 class LostBlock(Struct, frozen=True):
     """An SST data block that cannot be read.
 
-    Its user keys are in the range `[lower, upper]`, and `what` is the error message.
+    - `handle`: the block's offset and size in the file.
+    - `lower`, `upper`: inclusive bounds of the user keys that the block may have held.
+    - `what`: the error message.
     """
 
     handle: BlockHandle
@@ -123,8 +125,8 @@ class Patch:
         content = _one_deletion(key, handle.size) if key < lost.upper else b""
         if not content:
             raise CorruptionError(
-                f"{lost.what}; the block cannot be skipped because no placeholder block fits "
-                "in its place"
+                f"{lost.what}; the block cannot be skipped because no placeholder block fits in "
+                "its place, so the entire SST file is treated as lost"
             )
         return self._with_trailer(content, handle)
 

@@ -121,10 +121,11 @@ def _order(entry: IndexEntry) -> _Order:
 
 
 class SstCheck:
-    """Validates one SST file and reports each problem to the list `damages`.
+    """Validates the structure of one SST file and reports each problem to a collector.
 
-    If `damages` is a FirstDamage, the first problem raises CorruptionError. `gaps` collects the
-    offset and a description of each byte range that belongs to no block. RocksDB ignores such gaps.
+    The collector, `damages`, either lists all problems (DamageList) or raises CorruptionError at
+    the first one (FirstDamage). The attribute `gaps` lists the offset and a description of each
+    byte range that belongs to no block. RocksDB ignores such gaps.
     """
 
     def __init__(
@@ -138,7 +139,12 @@ class SstCheck:
     ) -> None:
         """Prepare to validate the SST file `sst`.
 
-        `on_entries` is called with the records of each valid data block, in key order.
+        - `damages`: receives each problem found.
+        - `advance`: called with the number of bytes checked; may raise to stop the check.
+        - `on_entries`: called with the offset, keys and values of each valid data block, in key
+          order.
+        - `damaged_filters`: if given, unreadable filter blocks are appended to this list instead of
+          causing an error.
         """
         self._sst, self._damages, self._advance = sst, damages, advance
         self._on_entries, self._damaged_filters = on_entries, damaged_filters
@@ -149,9 +155,7 @@ class SstCheck:
         self._blocks = self._records = self._key_bytes = self._value_bytes = 0
 
     def check(self) -> None:
-        """Validate all blocks, and compare the record counts and sizes with the
-        table properties.
-        """
+        """Validate all blocks of the SST file, and check its table properties against the data."""
         with self._damages.noting(self._sst.footer.metaindex.offset):
             self._sst.check_values_only()
         group: list[IndexEntry] = []

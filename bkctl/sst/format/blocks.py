@@ -71,7 +71,11 @@ def entries_end(block: bytes) -> int:
 
 
 def _check_restarts(block: bytes, end: int, count: int) -> None:
-    """Check that restart points ascend from 0 and point to entries with no shared key prefix."""
+    """Raise CorruptionError unless the restart points of an SST block are valid.
+
+    The `count` restart points are stored at offset `end`, after the entries. They must ascend from
+    0 and point to entries that store their key in full.
+    """
     if end == 0:
         if count != 1 or block[0:4] != bytes(4):
             raise CorruptionError(

@@ -81,7 +81,10 @@ class Decompressor:
     """Decompresses the block payloads of one SST file; not thread-safe."""
 
     def __init__(self, format_version: int, dictionary: bytes = b"") -> None:
-        """Set up for SST format `format_version`; `dictionary` applies to zlib, lz4 and zstd."""
+        """Prepare to decompress the blocks of an SST file that has the given format version.
+
+        `dictionary` is the file's compression dictionary, if any. It applies to zlib, lz4 and zstd.
+        """
         self._sized = format_version >= _SIZED_FORMAT
         self._dictionary = dictionary
 
@@ -133,9 +136,11 @@ class Decompressor:
     def bodies(
         self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
     ) -> tuple[list[Body], list[int]]:
-        """Extract the compressed data and the uncompressed size of each SST block, as two lists.
+        """Prepare SST blocks for decompression into one buffer, by finding their uncompressed
+        sizes.
 
-        The caller decompresses the data with `put`. Extraction stops once the sizes total
+        Return two lists: the (compression type, data) of each block in `stored`, which the caller
+        passes to `put`, and each block's uncompressed size. Stop once the sizes total
         `plain_bytes`. `limit` is the maximum size of one block.
 
         Only lz4 and zstd blocks of 128 bytes to 2 MiB that need no dictionary stay compressed.
@@ -154,9 +159,9 @@ class Decompressor:
                 bodies.append((codec, data[start:stop]))
             else:
                 payload = data[block.start : stop]
-                made = payload if codec == NONE else self.decompress(codec, payload, limit)
-                size = len(made)
-                bodies.append((NONE, made))
+                plain = payload if codec == NONE else self.decompress(codec, payload, limit)
+                size = len(plain)
+                bodies.append((NONE, plain))
             sizes.append(size)
             plain_bytes -= size
             if plain_bytes <= 0:
@@ -164,10 +169,10 @@ class Decompressor:
         return bodies, sizes
 
     def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
-        """Decompress a block's data into the buffer `place`, and return whether that succeeded.
+        """Decompress the block data `body` into the buffer `place`; return whether that succeeded.
 
-        The output must fill the buffer exactly. On failure, call `decompress` to get the result or
-        the error.
+        `codec` is RocksDB's compression type. The output must fill the buffer exactly. If this fast
+        path fails, call `decompress`, which either returns the block or raises a detailed error.
         """
         size = len(place)
         try:
@@ -235,9 +240,10 @@ class Decompressor:
 
 
 def _checked_output(plain: bytes, bound: int, ended: bool) -> bytes:
-    """Return the decompressed data `plain` after checking that it is complete and not too large.
+    """Return the decompressed block `plain` after checking that it is complete and not too large.
 
-    Raise CorruptionError if it exceeds `bound` bytes or if `ended` is false.
+    `ended` says whether the compressed stream ended exactly at the end of the input. Raise
+    CorruptionError if it did not, or if the block exceeds `bound` bytes.
     """
     if len(plain) > bound:
         raise CorruptionError(

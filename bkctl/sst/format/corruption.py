@@ -11,9 +11,11 @@ from bkctl.errors import CorruptionError
 
 
 class Damage(Struct, frozen=True):
-    """One problem found in a corrupt file.
+    """One instance of corruption in a file.
 
-    `offset` is the position of the affected block or footer.
+    - `file`: the file's name.
+    - `offset`: the position of the affected block or footer.
+    - `what`: a description of the problem.
     """
 
     file: str
@@ -48,7 +50,7 @@ class DamageList:
         self._more = False
 
     def add(self, offset: int, what: str) -> None:
-        """Record the corruption `what` at `offset`."""
+        """Record a problem at byte `offset` of the file, with the description `what`."""
         damage = Damage(self._file, offset, what)
         if len(self._found) < self.LIMIT:
             self._found[damage] = None
@@ -66,7 +68,10 @@ class DamageList:
 
     @contextmanager
     def noting(self, offset: int) -> Iterator[None]:
-        """Catch a CorruptionError raised within the block and record it with `add_error`."""
+        """Catch a CorruptionError in the `with` block and add it to this list of problems.
+
+        `offset` is recorded as the problem's position in the file, unless the error names its own.
+        """
         try:
             yield
         except CorruptionError as e:
@@ -90,7 +95,7 @@ class DamageList:
 
 
 class FirstDamage(DamageList):
-    """A DamageList that raises CorruptionError at the first problem instead of collecting it."""
+    """A collector of problems in a corrupt file that raises CorruptionError at the first one."""
 
     def add(self, offset: int, what: str) -> None:
         raise CorruptionError(str(Damage(self._file, offset, what))) from None

@@ -58,11 +58,17 @@ class BlockHandle(Struct, frozen=True):
 
 
 class Footer(Struct, frozen=True):
-    """The parsed footer of an SST file; `offset` is the position of the footer itself.
+    """The parsed footer of an SST file.
 
-    `index` is None in format 6, where the metaindex locates it. `flaws` are harmless deviations
-    from the form that RocksDB writes (non-zero padding, overlong varints); no checksum covers these
-    bytes before format 6.
+    - `offset`: the position of the footer itself.
+    - `format_version`, `checksum_type`: the file's format version and block checksum algorithm.
+    - `metaindex`: the location of the metaindex block.
+    - `index`: the location of the index block; None in format 6, where the metaindex locates
+      it.
+    - `base_context`: the per-file number that format 6 mixes into checksums; 0 in older
+      formats.
+    - `flaws`: harmless deviations from the form that RocksDB writes (non-zero padding, overlong
+      varints). No checksum covers these bytes before format 6.
     """
 
     offset: int

@@ -38,8 +38,9 @@ _MAX_SHARED_BYTES = 1 << 30
 class IndexShape(Struct, frozen=True):
     """Describes how the index of an SST file is encoded.
 
-    `type` is RocksDB's index type. `user_keys` is true if the index keys have no sequence numbers.
-    `delta_values` is true if the block locations are delta-encoded.
+    - `type`: RocksDB's index type, such as binary search or two-level.
+    - `user_keys`: whether the index keys are user keys, without sequence numbers.
+    - `delta_values`: whether the block locations are delta-encoded.
     """
 
     type: int
@@ -51,8 +52,10 @@ class IndexShape(Struct, frozen=True):
 class IndexEntry:
     """The entry in an SST file's index that locates one block.
 
-    `separator` is a user key that no key in the block exceeds. `first_key` is also a user key.
-    `trailer` is the separator's `sequence number << 8 | kind`, if the index stores that.
+    - `separator`: a user key that no key in the block exceeds.
+    - `handle`: the block's offset and size.
+    - `first_key`: the block's first user key, if the index stores that.
+    - `trailer`: the separator's `sequence number << 8 | record type`, if the index stores that.
     """
 
     separator: bytes

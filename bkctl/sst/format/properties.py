@@ -32,11 +32,15 @@ _INDEX_TYPES = (0, HASH_SEARCH, TWO_LEVEL, WITH_FIRST_KEY)
 
 
 class TableProperties(Struct, frozen=True):
-    """An SST file's table properties; a missing property is 0 or empty.
+    """An SST file's table properties; a missing property is 0 or empty, and sizes are in bytes.
 
-    Sizes are in bytes. `raw_key_size` counts uncompressed internal keys (8 bytes more than user
-    keys), and `data_size` counts data blocks as stored. `format_version` is 0 in files from older
-    writers, regardless of the footer. `user` holds the raw values of all properties by name.
+    Most fields have RocksDB's names. These need a note:
+
+    - `raw_key_size`: the size of the uncompressed internal keys, each 8 bytes longer than its
+      user key.
+    - `data_size`: the size of the data blocks as stored.
+    - `format_version`: 0 in files from older writers, regardless of the footer.
+    - `user`: the raw values of all properties, by name.
     """
 
     num_entries: int

@@ -28,8 +28,9 @@ _CACHE_LINE = 64
 class Columns(Struct):
     """A batch of records decoded from SST files, stored as parallel arrays.
 
-    `trailers` holds each record's `sequence number << 8 | kind`. `is_distinct` is true if the keys
-    are known to be strictly ascending.
+    - `keys`, `values`: each record's user key and value.
+    - `trailers`: each record's `sequence number << 8 | record type`.
+    - `is_distinct`: whether the keys are known to be strictly ascending.
     """
 
     keys: ByteStrings
@@ -50,9 +51,7 @@ class Columns(Struct):
         )
 
     def compact(self) -> Columns:
-        """Return a compact copy of the batch, so that the larger buffers it
-        refers to can be freed.
-        """
+        """Return a copy of the batch in buffers of its own, so that larger ones can be freed."""
         keys, values = self.keys.compact(), self.values.compact()
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
@@ -71,12 +70,14 @@ class TooManyError(Exception):
 def decode_blocks(
     blocks: PlainBlocks, wanted: Suffixes | None = None, most: int | None = None
 ) -> Columns:
-    """Decode uncompressed data blocks, which must be consecutive in their file, into a batch.
+    """Decode uncompressed SST data blocks, consecutive in their file, into one record batch.
 
-    Records that are not `wanted` may be omitted. Raise CorruptionError for invalid lengths, and for
-    unusual blocks: keys over 4 KiB, restart intervals of over 1,024 entries, or no entries. If
-    `most` is given, raise TooManyError if there are more records than that or their keys would take
-    too much memory.
+    `wanted` is a filter on MVCC timestamps: records that do not match may be omitted. If the record
+    limit `most` is given, raise TooManyError if there are more records or their keys would take too
+    much memory.
+
+    Raise CorruptionError for invalid lengths, and for unusual blocks: keys over 4 KiB, restart
+    intervals of over 1,024 entries, or no entries.
     """
     data = blocks.data
     # Prefetch the buffer into the CPU cache sequentially; the following steps access it randomly.
@@ -116,7 +117,7 @@ def decode_blocks(
 
 
 def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:
-    """Return the number of records that `decode_blocks` produced from each block."""
+    """Return how many records of the batch `columns` were decoded from each of the SST `blocks`."""
     starts = np.cumsum([blocks.start, *blocks.sizes[:-1]])
     # Every value, even an empty one, starts inside its block, which ends with a restart array.
     firsts = np.searchsorted(columns.values.starts, starts)

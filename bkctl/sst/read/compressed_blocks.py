@@ -17,10 +17,14 @@ from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 
 class PackedBlocks(Struct, frozen=True):
-    """Data blocks of the SST file `name` that are read and verified but not yet decompressed.
+    """Data blocks of one SST file that are read and verified but not yet decompressed.
 
-    Block `i` is located at `handles[i]`; any further handles were not read. `bodies` holds the
-    compressed streams, and `sizes` holds their uncompressed sizes.
+    - `name`: the file's name, for error messages.
+    - `handles`: the location of each block in the file. Any further handles were not read.
+    - `stored`: each block's bytes as stored, with its trailer.
+    - `codec`: the file's decompressor.
+    - `bodies`: each block's compression type and compressed data.
+    - `sizes`: each block's uncompressed size.
     """
 
     name: str
@@ -46,7 +50,10 @@ class PackedBlocks(Struct, frozen=True):
 
 
 def unpack(pieces: Sequence[PackedBlocks], room: PlainBlocks) -> None:
-    """Decompress the blocks of all `pieces` into `room`; raise CorruptionError on failure."""
+    """Decompress all groups of SST blocks in `pieces`, in order, into the buffer `room`.
+
+    Raise CorruptionError if a block cannot be decompressed.
+    """
     places = iter(room)
     for piece in pieces:
         put = piece.codec.put

@@ -38,8 +38,10 @@ class Entries(Struct):
     The fields are matrices. Each column is one restart interval, which is a group of entries that
     starts with a complete key. Row `i` holds the `i`-th entry of every interval.
 
-    Each key takes its first `shared` bytes from the previous key. `keys` is the buffer offset at
-    which the key would start if it were stored in full. The value follows the key.
+    - `shared`: the number of leading bytes that each key takes from the previous key.
+    - `key_lengths`, `value_lengths`: the full length of each key and value.
+    - `keys`: the buffer offset at which each key would start if it were stored in full. The
+      value follows the key.
     """
 
     is_there: Mask
@@ -50,7 +52,11 @@ class Entries(Struct):
     value_lengths: Numbers
 
     def cells(self) -> I64:
-        """Return each entry's index in the flattened matrices, in the order of the records."""
+        """Return the flat matrix index of each SST block entry, in the order of the records.
+
+        The matrices have one column per restart interval, and unused cells. These indexes read them
+        as a simple list of records.
+        """
         steps, runs = self.is_there.shape
         by_runs = np.arange(steps * runs).reshape(steps, runs).T.ravel()
         cells: I64 = by_runs[self.is_there.T.ravel()]
@@ -109,9 +115,10 @@ def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
 
 
 def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
-    """Parse the entry headers of all restart intervals, assuming at most four bytes per header.
+    """Parse the headers of SST block entries quickly, assuming at most four bytes per header.
 
-    This fast path requires short keys and values under 16 KiB. Return None if it does not apply.
+    `starts` and `stops` are the offsets in `data` of the restart intervals, which are all parsed in
+    parallel. Return None unless all keys are short and all values are under 16 KiB.
 
     An interval that has no more entries stays at its end offset until all are finished. The bytes
     read there are masked out afterwards.
@@ -145,7 +152,11 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
 
 
 def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
-    """Decode entry headers from their first four bytes; return None if any header is longer."""
+    """Decode the key and value lengths of SST block entries whose headers fit in four bytes.
+
+    `positions` holds the entries' offsets, `heads` holds one array for each of their first four
+    bytes, and `stops` holds the end of each restart interval. Return None if any header is longer.
+    """
     is_there = positions < stops
     for byte in heads:
         byte *= is_there
@@ -164,7 +175,11 @@ def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entrie
 
 
 def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
-    """Return whether any entry header is longer than four bytes."""
+    """Return whether any SST entry header is longer than four bytes, given its first four bytes.
+
+    The arrays hold, for each entry, the shared and unshared key length and the low and high byte of
+    the value length.
+    """
     return int((shared | unshared | low & high).max()) >= _MORE
 
 
@@ -210,9 +225,10 @@ _PAST_ITS_BLOCK = (
 
 
 def _most_cells(data: U8) -> int:
-    """Return the maximum number of cells allowed in the matrices of entry headers.
+    """Return the memory limit, in matrix cells, for decoding the SST block entries in `data`.
 
-    Without a limit, one long restart interval among many short ones would waste memory.
+    The matrices have a column per restart interval and are as tall as the longest interval. Without
+    a limit, one long interval among many short ones would waste memory.
     """
     return max(len(data) // 4, _FEW_CELLS)
 

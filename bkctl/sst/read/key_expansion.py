@@ -77,9 +77,9 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
 class SelectedEntries(Struct):
     """Entries of SST data blocks whose prefix-compressed keys have been expanded, in key order.
 
-    `keys` holds the full keys at a fixed width. `cells` holds each entry's flat index in the
-    `Entries` matrices. `shared` is a lower bound for the prefix length that each key shares with
-    the previous key.
+    - `keys`: the full keys, each padded to the same width.
+    - `cells`: each entry's flat index in the matrices of offsets and lengths (`Entries`).
+    - `shared`: a lower bound for the prefix length that each key shares with the previous key.
     """
 
     keys: U8
@@ -88,7 +88,10 @@ class SelectedEntries(Struct):
 
 
 def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
-    """Expand the keys of all entries, which are at most `width` bytes long."""
+    """Rebuild the full keys of all prefix-compressed entries in the SST blocks in `data`.
+
+    `entries` locates the entries, and `width` is the length of the longest key.
+    """
     steps, runs = entries.shared.shape
     # Fetch in memory order, which the CPU prefetches.
     fetched = every(data, width)[entries.keys.T.ravel()].reshape(runs, steps).T.ravel()
@@ -99,7 +102,11 @@ def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
 
 
 def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> SelectedEntries:
-    """Expand the keys of the `chosen` entries, which are at most `width` bytes long."""
+    """Rebuild the full keys of some prefix-compressed entries in the SST blocks in `data`.
+
+    `entries` locates all entries, the mask `chosen` selects those to rebuild, and `width` is the
+    length of the longest key.
+    """
     needed = _needed(entries.shared, chosen)
     steps, runs = needed.shape
     counts = np.count_nonzero(needed, axis=0)

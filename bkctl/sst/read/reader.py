@@ -56,9 +56,10 @@ _u32_at = struct.Struct("<I").unpack_from
 
 
 class SstReader:
-    """Reads one SST file through `reader`, which the caller must close; errors show `name`.
+    """Reads the blocks and records of one SST file without RocksDB; not thread-safe.
 
-    Opening reads the last 64 KiB, which usually contain all metadata. Not thread-safe.
+    `reader` supplies the file's bytes and must be closed by the caller. `name` is the file's name
+    in error messages. Opening reads the last 64 KiB, which usually contain all metadata.
     """
 
     def __init__(self, reader: SstSource, name: str, *, ingested: bool = False) -> None:
@@ -124,7 +125,10 @@ class SstReader:
     def partition_columns(
         self, handle: BlockHandle, shape: IndexShape
     ) -> tuple[list[bytes], Sequence[int], Sequence[int]]:
-        """Return the separators, offsets and sizes of the data blocks in one index block."""
+        """Return the index key, file offset and size of each data block that an index block lists.
+
+        `handle` locates the index block, and `shape` describes its encoding.
+        """
         with located(self.name, handle.offset):
             block = self._plain_meta(handle)
             columns = None
@@ -145,7 +149,10 @@ class SstReader:
         return keys.tolist(), offsets.tolist(), sizes.tolist()
 
     def filter_partitions(self, handle: BlockHandle, shape: IndexShape) -> Iterator[BlockHandle]:
-        """Yield the blocks of a partitioned filter, whose own index is at `handle`."""
+        """Yield the location of each partition of a partitioned Bloom filter.
+
+        `handle` locates the filter's own index block, and `shape` describes that block's encoding.
+        """
         two_level = IndexShape(TWO_LEVEL, shape.user_keys, shape.delta_values)
         for entry in self._partitions(two_level, handle):
             yield entry.handle
@@ -161,8 +168,9 @@ class SstReader:
             return self._plain_data(handle)
 
     def read_blocks(self, handles: Sequence[BlockHandle], plain_bytes: int) -> PlainBlocks:
-        """Read, verify and decompress the data blocks at `handles`, up to about `plain_bytes`
-        bytes.
+        """Read, verify and decompress the data blocks at the locations `handles`.
+
+        Stop early once the blocks total about `plain_bytes` uncompressed bytes.
         """
         return self.fetch_blocks(handles, plain_bytes).plain()
 
@@ -186,10 +194,10 @@ class SstReader:
         return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
-        """Read blocks from the start of `handles`, up to about `most` bytes, and verify their
-        checksums.
+        """Read the first blocks in `handles`, up to about `most` bytes, and verify their checksums.
 
-        Each returned block has a CRC-32C checksum in its trailer, whichever type the file uses.
+        Each returned block is labelled with the compression codec name `codec`, and has a CRC-32C
+        checksum in its trailer, whichever checksum type the file uses.
         """
         footer, checked = self.footer, []
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
@@ -353,10 +361,10 @@ class SstReader:
         return self._data_codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
 
     def _plain_meta(self, handle: BlockHandle, *, changed: bool = False) -> bytes:
-        """Read, verify and decompress a metadata block.
+        """Read, verify and decompress the SST metadata block at `handle`.
 
-        With `changed`, the checksum may also match after the global sequence number is reset to 0.
-        Ingestion can overwrite that property without updating the checksum.
+        Set `changed` if ingestion may have overwritten the block's global sequence number without
+        updating the checksum. The checksum may then also match with that number reset to 0.
         """
         if handle.size > MAX_META_BLOCK_SIZE:
             raise CorruptionError(

@@ -37,7 +37,11 @@ class PlainBlocks(Struct, frozen=True):
 
     @classmethod
     def sharing(cls, groups: Sequence[list[int]], spare: int = 0) -> list[PlainBlocks]:
-        """Allocate one buffer for several groups of blocks, with `spare` bytes after the last."""
+        """Allocate one shared buffer for several groups of uncompressed SST blocks.
+
+        `groups` holds the block sizes of each group, and `spare` extra bytes follow the last group.
+        Return one object per group, each referring to its section of the buffer.
+        """
         starts = list(accumulate(map(sum, groups), initial=PADDING))
         data = np.empty(starts[-1] + spare + PADDING, np.uint8)
         data[:PADDING] = data[-PADDING:] = 0

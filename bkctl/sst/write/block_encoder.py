@@ -42,11 +42,12 @@ def encode_blocks(
     breaks: I64 | None = None,
     spare: int = 0,
 ) -> EncodedBlocks:
-    """Encode one or more records into blocks of about `block_size` bytes.
+    """Encode one or more records into uncompressed SST data blocks of about `block_size` bytes.
 
-    `values` are consecutive batches, which are copied directly into place. A new block always
-    starts at each of the ascending indexes `breaks`. `spare` bytes per block are reserved before
-    the first block. Raise CorruptionError if the keys do not ascend.
+    - `keys`: the records' keys. CorruptionError is raised if they do not ascend.
+    - `values`: the records' values, in consecutive batches that are copied directly into place.
+    - `breaks`: the ascending record indexes at which a new block must start.
+    - `spare`: the number of bytes per block to reserve before the first block.
     """
     count = len(keys)
     value_lengths = np.concatenate([piece.lengths for piece in values])
@@ -127,7 +128,7 @@ def _shared(keys: ByteStrings) -> I64:
         key = keys[int(ascends.argmin()) + 1]
         raise CorruptionError(
             "cannot write the SST file: keys are out of order at "
-            f"{key.hex().upper() or 'an empty one'}"
+            f"{key.hex().upper() or 'an empty key'}"
         )
     shared = np.zeros(len(keys), np.int64)
     np.minimum(keys.common[1:], keys.shorter(), out=shared[1:])
@@ -135,7 +136,11 @@ def _shared(keys: ByteStrings) -> I64:
 
 
 def _first_rows(ends: I64, block_size: int, breaks: I64 | None) -> I64:
-    """Return the index of each block's first record; a block has as many as fit, at least one."""
+    """Divide records into SST blocks and return the index of each block's first record.
+
+    `ends` holds the cumulative encoded size of the records. A block has as many records as fit in
+    `block_size` bytes, and at least one. A new block also starts at each index in `breaks`.
+    """
     firsts, row, base = [], 0, 0
     listed = ends.data
     for stop in (*([] if breaks is None else breaks.tolist()), len(listed)):
@@ -155,7 +160,11 @@ def _varint_sizes(numbers: I64) -> U8:
 
 
 def _put_headers(data: U8, at: I64, shared: I64, unshared: I64, lengths: I64) -> I64:
-    """Write each entry's header of three lengths, and return the positions after the headers."""
+    """Write the header of each SST block entry into `data` at the offsets `at`.
+
+    A header holds the `shared` and `unshared` key length and the value's length from `lengths`.
+    Return the offsets after the headers.
+    """
     if max(int(shared.max()), int(unshared.max())) < 1 << 7 and int(lengths.max()) < 1 << 14:
         # Always write four bytes; the extra byte of a three-byte header is overwritten later.
         is_longer = (lengths >= 1 << 7).view(np.uint8)

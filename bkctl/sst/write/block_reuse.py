@@ -32,20 +32,21 @@ class BlockRows(Struct):
         return BlockRows(self.keys.slice(start, stop), self.values.slice(start, stop))
 
 
-Whole = tuple[int, int, bytes, StoredBlock]
+ReusableBlock = tuple[int, int, bytes, StoredBlock]
 """A reusable block: its record range `[first, stop)` across all batches, last key, and bytes."""
 
 
-def find_reusable_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
+def find_reusable_blocks(
+    pieces: Sequence[BlockRows], codec: str
+) -> tuple[list[ReusableBlock], int]:
     """Find the compressed blocks of source SST files that can be copied into a new file unchanged.
 
     A block qualifies if it uses `codec` and all its records are in the record batches `pieces`.
 
-    Return the blocks and a record index. The records from that index on belong to an incomplete
-    block, which the next batch may complete. The index is the total number of records if there is
-    no such block.
+    Return the blocks, and the index of the first record that must wait for the next batch because
+    its block is still incomplete. If no record must wait, the index is the total number of records.
     """
-    found: list[Whole] = []
+    found: list[ReusableBlock] = []
     start, incomplete = 0, None
     for piece in pieces:
         end, continuing = start + len(piece), None
@@ -73,7 +74,9 @@ def find_reusable_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[
 
 
 def from_row(pieces: Sequence[BlockRows], row: int) -> list[BlockRows]:
-    """Return the records from index `row` on, counted across all batches."""
+    """Drop the first `row` records from the record batches `pieces`; return the
+    remaining batches.
+    """
     kept: list[BlockRows] = []
     start = sum(map(len, pieces))
     for piece in reversed(pieces):

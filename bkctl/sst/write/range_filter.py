@@ -31,12 +31,16 @@ def write_key_range(
     upper: bytes,
     advance: Callable[[], None] = lambda: None,
 ) -> FinishedSst | None:
-    """Write the records with stored keys in `[lower, upper)` to a new SST file at `path`.
+    """Copy the records with keys in `[lower, upper)` from an SST file to a new SST file at `path`.
+
+    `reader` supplies the source file, and `name` is its name in errors. The bounds are keys in the
+    form that RocksDB stores. `advance` is called periodically and may raise to stop the copy.
 
     Return None, and create no file, if the range has no records. Blocks before the range are not
     read, and memory is bounded. The source file's codec is kept if bkctl can write it, otherwise
-    zstd is used. `advance` is called periodically and may raise to stop. Raise CorruptionError,
-    naming `name`, if the source is corrupt, and StorageError if `path` cannot be written.
+    zstd is used.
+
+    Raise CorruptionError if the source is corrupt, and StorageError if `path` cannot be written.
     """
     sst = SstReader(reader, name)
     codec = _CODECS.get(sst.properties.compression_name, "zstd")

@@ -194,12 +194,11 @@ class TableBuilder:
     def _stored(
         self, buffer: memoryview, bounds: Sequence[int], compression: int
     ) -> list[StoredBlock]:
-        """Compress the blocks in `buffer` in place and add their trailers; return the stored
-        blocks.
+        """Compress the SST blocks in `buffer` in place, add their trailers, and return them.
 
-        `bounds` holds the offsets of the block boundaries. A block stays uncompressed unless
-        compression saves an eighth of its size. `buffer` must start with room for one trailer per
-        block.
+        `bounds` holds the offsets of the block boundaries, and `compression` is RocksDB's
+        compression type. A block stays uncompressed unless compression saves an eighth of its size.
+        `buffer` must start with room for one trailer per block.
         """
         stop, stored = 0, []
         for first, block_end in pairwise(bounds):

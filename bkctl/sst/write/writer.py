@@ -41,10 +41,12 @@ _output_thread = Threads(1, thread_name_prefix="output")
 
 
 class Compression(Struct, frozen=True):
-    """A compression codec and level; a `level` of None selects the fastest.
+    """The compression settings for writing SST files.
 
-    Source blocks that already use the codec are copied unchanged, unless `level` or `recompress` is
-    set.
+    - `codec`: the name of the compression algorithm.
+    - `level`: the compression level, or None for the fastest.
+    - `recompress`: whether to recompress source blocks that already use the codec. Such blocks
+      are copied unchanged unless this or `level` is set.
     """
 
     codec: str = "zstd"
@@ -76,10 +78,11 @@ class Compression(Struct, frozen=True):
 
 
 class FinishedSst(Struct, frozen=True):
-    """The size in bytes and the SHA-256 of a completed SST file.
+    """A completely written SST file.
 
-    The hash covers the bytes as stored, after any encryption. An encrypted file also has an
-    initialization vector (IV).
+    - `path`, `size`: the file and its size in bytes.
+    - `sha256`: the hash of the bytes as stored, after any encryption.
+    - `cipher_iv`: the initialization vector (IV) if the file is encrypted, otherwise empty.
     """
 
     path: Path
@@ -102,8 +105,10 @@ class SstWriter:
     ) -> None:
         """Create the SST file at `path`; raise StorageError on failure.
 
-        `grown` is called with the byte count after each write, and may block to limit the write
-        rate. If `cipher` is given, the data is encrypted before it is written.
+        - `compression`: the codec and level for the data blocks.
+        - `grown`: called with the size of each write; may block to limit the write rate.
+        - `cipher`: if given, encrypts the data before it is written.
+        - `has_free_core`: whether to hash and write the data in a background thread.
         """
         self.path = path
         self._grown, self._has_free_core = grown, has_free_core

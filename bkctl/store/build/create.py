@@ -38,7 +38,7 @@ _OPTIONS_HEAD = """\
 [DBOptions]
   create_if_missing=false
 """
-_OPTIONS_OF_FAMILY = """
+_FAMILY_OPTIONS = """
 [CFOptions "{name}"]
   compression=kLZ4Compression
   bottommost_compression=kZSTD
@@ -59,7 +59,11 @@ class IngestedFile(Struct, frozen=True):
 
 
 class RefusedFile(Struct, frozen=True):
-    """An SST file that RocksDB refused to ingest, with the reason in `what`."""
+    """An SST file that RocksDB refused to ingest.
+
+    - `shown_name`: the file's name for error messages.
+    - `what`: RocksDB's reason for refusing the file.
+    """
 
     shown_name: str
     what: str
@@ -73,9 +77,11 @@ class NewStore:
     """
 
     def __init__(self, path: Path, families: Iterable[str] = (), *, levels: int = LEVELS) -> None:
-        """Create an empty store in the new directory `path`; raise StorageError on failure.
+        """Create an empty RocksDB database in the new directory `path`.
 
-        If `levels` is higher than the default, the same number is needed to open the store.
+        `families` are column families to create in addition to TiKV's own. `levels` is the number
+        of LSM levels; a number above the default must also be used to open the database later.
+        Raise StorageError on failure.
         """
         self.path = path
         self.families = tuple(dict.fromkeys([*TIKV_FAMILIES, *families]))
@@ -124,7 +130,11 @@ class NewStore:
         ]
 
     def finish(self) -> None:
-        """Close the store, remove rocksdict's auxiliary files, and sync the directory."""
+        """Close the new database and make its directory usable as a TiKV store.
+
+        Remove the extra files of rocksdict (the Python binding of RocksDB), write an OPTIONS file
+        that older RocksDB versions accept, and sync the directory. Raise StorageError on failure.
+        """
         self._close()
         try:
             for name in _LIBRARY_FILES:
@@ -153,7 +163,7 @@ class NewStore:
 
     def _replace_options(self) -> None:
         text = _OPTIONS_HEAD + "".join(
-            _OPTIONS_OF_FAMILY.format(name=_escaped(name)) for name in self.families
+            _FAMILY_OPTIONS.format(name=_escaped(name)) for name in self.families
         )
         written = sorted(self.path.glob("OPTIONS-*"))
         for path in written[:-1]:
@@ -170,8 +180,8 @@ class NewStore:
         text = " ".join(str(error).split())
         if text.startswith(corruption):
             return CorruptionError(f"{self.path}: {text}")
-        if lack := shortage_in_message(text):
-            return StorageError(f"{self.path}: {lack}")
+        if shortage := shortage_in_message(text):
+            return StorageError(f"{self.path}: cannot create the store: {shortage}")
         return StorageError(
             f"{self.path}: cannot create the store: {text}; check space and permissions in "
             "that directory"

@@ -70,7 +70,7 @@ class StoreBuilder:
 
         Raise CorruptionError if RocksDB crashes on a file, StorageError for other failures.
         """
-        return self._ask(_Ingest(family, tuple(files)), _names_of(files))
+        return self._ask(_Ingest(family, tuple(files)), _describe_files(files))
 
     def finish(self) -> None:
         """Finalize and close the store; raise StorageError on failure."""
@@ -111,7 +111,7 @@ class _Builder:
             yield refused
 
 
-def _names_of(files: Sequence[NamedFile]) -> str:
+def _describe_files(files: Sequence[NamedFile]) -> str:
     names = ", ".join(file.shown_name for file in files[:_SHOWN_FILES])
     more = len(files) - _SHOWN_FILES
     return f"one of {names} and {more} more files" if more > 0 else names

@@ -28,10 +28,12 @@ _FILE = re.compile(r"(?:\S*/)?(\d{6,}\.sst)")
 
 
 class LayerFile(Struct, frozen=True):
-    """An SST file to be ingested into a temporary store by `build_layers`.
+    """An SST file to be ingested into a temporary RocksDB database by `build_layers`.
 
-    The file belongs to column family `family`, and all its keys are in `[lower, upper)`. The file
-    at `path` is moved into the store and renamed, so messages call it `shown_name`.
+    - `shown_name`: the file's name for error messages, because ingestion renames the file.
+    - `path`: the file, which is moved into the database.
+    - `family`: the column family that receives the file.
+    - `lower`, `upper`: the key range `[lower, upper)` that must contain all keys of the file.
     """
 
     shown_name: str
@@ -42,9 +44,14 @@ class LayerFile(Struct, frozen=True):
 
 
 class LayeredStore(Struct, frozen=True):
-    """A temporary RocksDB store that presents several layers of SST files as one database.
+    """A temporary RocksDB database that merges sets of SST files, such as a backup chain.
 
-    `build_layers` creates it. This object holds only what a process needs to open the store.
+    Each set of files (a layer) gets its own LSM level, so that newer layers override older ones.
+    `build_layers` creates the database. This object holds only what a process needs to open it.
+
+    - `db_dir`: the database directory.
+    - `layers`: the number of layers.
+    - `shown_names`: (name in the database, name for error messages) of each SST file.
     """
 
     db_dir: Path
@@ -57,11 +64,13 @@ class LayeredStore(Struct, frozen=True):
 
 
 def build_layers(db_dir: Path, layers: Sequence[Sequence[LayerFile]]) -> LayeredStore:
-    """Build a store in `db_dir` from `layers` of SST files, oldest layer first.
+    """Build a temporary RocksDB database in `db_dir` that merges several sets of SST files.
 
-    Files of the same layer and column family must not overlap. Raise CorruptionError, naming the
-    file, if a file is not a valid SST file or has keys outside its bounds. Raise StorageError if
-    the directory cannot be written.
+    `layers` holds the sets, oldest first; for a duplicate key, the newest set wins. Files of the
+    same set and column family must not overlap.
+
+    Raise CorruptionError, naming the file, if a file is not a valid SST file or has keys outside
+    its declared key range. Raise StorageError if the directory cannot be written.
     """
     by_inode = {file.path.stat().st_ino: file for layer in layers for file in layer}
     with NewStore(db_dir, levels=_levels(len(layers))) as store:
@@ -70,7 +79,10 @@ def build_layers(db_dir: Path, layers: Sequence[Sequence[LayerFile]]) -> Layered
             for family, files in groupby(ordered, key=lambda file: file.family):
                 named = [(file.shown_name, file.path) for file in files]
                 if (refused := ingest_named(store, family, named)) is not None:
-                    raise CorruptionError(f"{refused.shown_name}: {refused.what}")
+                    raise CorruptionError(
+                        f"{refused.shown_name}: {refused.what}; RocksDB rejected this SST "
+                        "file as invalid"
+                    )
         shown_names = []
         for taken in store.files():
             file = by_inode[(db_dir / taken.name).stat().st_ino]
@@ -102,7 +114,9 @@ class _LayeredDatabase(Database):
         if not names:
             return translated
         what = text.rpartition("Corruption: ")[2]
-        return CorruptionError(f"{names[0]}: {_FILE.sub('the file', what)}")
+        return CorruptionError(
+            f"{names[0]}: {_FILE.sub('the file', what)}; this SST file is corrupt"
+        )
 
 
 def _levels(layers: int) -> int:

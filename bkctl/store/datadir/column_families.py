@@ -12,9 +12,10 @@ BLOB_FAMILY = "default"
 
 
 def require_families(source: Path, found: Sequence[str], families: Sequence[str]) -> None:
-    """Check that a store has all the column families in `families`.
+    """Raise SourceError, naming the missing ones, unless a store has all required column families.
 
-    `found` lists those that it has. Raise SourceError, naming the missing ones, if any is absent.
+    `source` is the store's path for the message, `found` lists the store's column families, and
+    `families` lists the required ones.
     """
     missing = [name for name in families if name not in found]
     if missing:

@@ -15,7 +15,7 @@ def last_write(store: Path) -> float:
 
     Return 0 if it cannot be determined.
     """
-    return min(max(_times_of(store), default=0.0), _MAX_SECONDS)
+    return min(max(_modification_times(store), default=0.0), _MAX_SECONDS)
 
 
 def state_of_files(store: Path) -> str:
@@ -32,7 +32,7 @@ def state_of_files(store: Path) -> str:
     return " ".join(sorted(found))
 
 
-def _times_of(store: Path) -> Iterator[float]:
+def _modification_times(store: Path) -> Iterator[float]:
     for folder in (store, store / "db", store / "raft-engine"):
         with suppress(OSError), os.scandir(folder) as entries:  # errors are reported on opening
             for entry in entries:

@@ -38,10 +38,13 @@ _MAX_OPTIONS = 16 << 20
 class StoreLayout(Struct, frozen=True):
     """The locations of a store's RocksDB files and write-ahead log (WAL).
 
-    `db_dir` contains the CURRENT file, and `wal_dir` contains the WAL files. `is_wal_dir_given` is
-    true if the user specified `wal_dir`. If the OPTIONS file names another existing WAL directory,
-    that is `configured_wal_dir`, and the directory that has the live WAL files is used. `at_rest`
-    holds the encryption dictionaries if the store has encrypted files.
+    - `db_dir`: the directory that contains the CURRENT file.
+    - `wal_dir`: the directory that contains the WAL files.
+    - `recycles_wal`: whether RocksDB is configured to overwrite and reuse old WAL files.
+    - `configured_wal_dir`: another existing WAL directory that the OPTIONS file names, if any.
+      Whichever of the two WAL directories has the live WAL files is used.
+    - `is_wal_dir_given`: whether the user specified `wal_dir`.
+    - `at_rest`: the source of the files' encryption keys, or None if no file is encrypted.
     """
 
     db_dir: Path
@@ -90,9 +93,10 @@ def newest_options(db_dir: Path) -> tuple[int, str]:
 
 
 def is_encrypted(path: Path) -> bool:
-    """Return whether the store at `path` (see `locate`) has files that are encrypted at rest.
+    """Return whether the TiKV data directory or RocksDB directory `path` is encrypted at rest.
 
-    No key is needed. Raise CorruptionError or SourceError if the dictionaries cannot be read.
+    One encrypted file is enough. No master key is needed. Raise CorruptionError or SourceError if
+    TiKV's encryption dictionaries cannot be read.
     """
     at_rest = _open_dictionaries(_db_dir(path), None, lambda message: None)
     if at_rest is not None:
@@ -101,7 +105,7 @@ def is_encrypted(path: Path) -> bool:
 
 
 def is_in_use(path: Path) -> bool:
-    """Return whether any process has the store at `path` (see `locate`) open."""
+    """Return whether a process has the TiKV data directory or RocksDB directory `path` open."""
     return is_open(_db_dir(path))
 
 
@@ -133,18 +137,18 @@ def _locate(
                 "separate RocksDB; back it up through the running cluster with br"
             )
         manifests = any(name.startswith("MANIFEST-") for name in os.listdir(path))
-        what = (
+        problem = (
             "the store's CURRENT file is missing"
             if manifests
             else "not a RocksDB directory (no CURRENT file)"
         )
         near = next(filter(_is_data_directory, [path.parent, *sorted(path.iterdir())]), None)
-        meant = (
+        suggestion = (
             "the TiKV data directory or its db/ subdirectory"
             if manifests or near is None
             else f"{near}"
         )
-        raise SourceError(f"{path}: {what}; specify {meant}")
+        raise SourceError(f"{path}: {problem}; specify {suggestion}")
     at_rest = _open_dictionaries(db_dir, master_key, warn)
     options = _newest_options(db_dir, at_rest)
     recycles = _recycles(options)

@@ -88,7 +88,10 @@ def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
 
 
 def remove_memory_leftovers(work_dir: Path | None) -> None:
-    """Remove the tmpfs directories left behind by killed runs."""
+    """Remove the temporary in-memory (tmpfs) directories left by killed bkctl processes.
+
+    Search /dev/shm and `work_dir`, which defaults to the system's temporary directory.
+    """
     for place in _places(work_dir):
         remove_leftovers(place, _PREFIX)
 

@@ -68,12 +68,12 @@ def size_of(path: Path) -> int:
         return -1
 
 
-def manifest_name(named: bytes, db_dir: Path) -> str:
-    """Return the name of the current MANIFEST, given the contents `named` of the CURRENT file.
+def manifest_name(content: bytes, db_dir: Path) -> str:
+    """Return the MANIFEST file name in `content`, the bytes of the CURRENT file in `db_dir`.
 
-    Raise CorruptionError if the contents are not a MANIFEST name.
+    Raise CorruptionError if the bytes are not a MANIFEST name.
     """
-    match = re.fullmatch(rb"(MANIFEST-\d+)\n", named)
+    match = re.fullmatch(rb"(MANIFEST-\d+)\n", content)
     if match is None:
         raise CorruptionError(
             f"{db_dir / 'CURRENT'}: the file is corrupt: it does not name a MANIFEST"
@@ -81,16 +81,19 @@ def manifest_name(named: bytes, db_dir: Path) -> str:
     return match.group(1).decode()
 
 
-def open_sized(path: Path, size: int, named: str) -> int:
+def open_sized(path: Path, size: int, listed_by: str) -> int:
     """Open a store file, check that it has `size` bytes, and return its file descriptor.
 
-    `named` says which MANIFEST lists the file, for error messages. Raise CorruptionError if the
-    file is missing or has another size, and SourceError if it cannot be read.
+    `listed_by` is a phrase for the error message, such as "the MANIFEST lists this file". Raise
+    CorruptionError if the file is missing or has another size, and SourceError if it cannot be
+    read.
     """
     try:
         descriptor = open_regular(path)
     except FileNotFoundError:
-        raise CorruptionError(f"{path}: missing: {named}, so the store is incomplete") from None
+        raise CorruptionError(
+            f"{path}: missing: {listed_by}, but it does not exist, so the store is incomplete"
+        ) from None
     except OSError as e:
         raise SourceError(unreadable(path, e)) from None
     found = os.fstat(descriptor).st_size

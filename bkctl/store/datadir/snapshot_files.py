@@ -59,9 +59,11 @@ def note_added(db_dir: Path, ivs: Mapping[str, bytes]) -> None:
 
 
 def take_added(db_dir: Path) -> dict[str, bytes]:
-    """Return the initialization vector of each file newly added to a store snapshot, by name.
+    """Return the initialization vector (IV) of each encrypted file newly added to a snapshot.
 
-    The list that `note_added` wrote is deleted after it has been read.
+    Another process that adds files to the store snapshot in `db_dir` lists their IVs with
+    `note_added`. This function returns that list by file name and deletes it, so that each file is
+    reported once.
     """
     path = db_dir / _ADDED
     if not path.exists():

@@ -46,9 +46,10 @@ def has_plain_keys(is_raw: bool, api_version: int) -> bool:
 
 
 def clip_to_raw_keys(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
-    """Clip a key range to API V2's RawKV keys; raise UsageError if the result is empty.
+    """Return the part of a key range that can hold RawKV keys under TiKV's API V2.
 
-    These keys start with `r`, followed by a three-byte keyspace ID.
+    Such keys start with `r`, followed by a three-byte keyspace ID. An empty `end_key` means no
+    upper bound. Raise UsageError if the range can hold no such key.
     """
     end = min(end_key or _RAW_END, _RAW_END)
     start = max(start_key, _RAW_START)

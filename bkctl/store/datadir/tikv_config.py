@@ -23,10 +23,13 @@ _MAX_BYTES = 4 << 20
 
 
 class TikvConfig(Struct, frozen=True):
-    """The settings that bkctl uses from the TiKV configuration file `path`.
+    """The settings that bkctl uses from a TiKV configuration file.
 
-    `data_dir` is the data directory as TiKV saw it. `master_keys` are the master key files, the
-    current one first. `kms_vendor` and `kms_key` identify a master key held in a KMS.
+    - `path`: the configuration file.
+    - `enable_ttl`: whether RawKV values end with an expiry time (`storage.enable-ttl`).
+    - `data_dir`: the path under which TiKV used its data directory.
+    - `master_keys`: the master key files for encryption at rest, the current one first.
+    - `kms_vendor`, `kms_key`: the vendor and key ID of a master key that is held in a KMS.
     """
 
     path: Path

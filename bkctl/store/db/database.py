@@ -39,9 +39,11 @@ class Database:
     """RocksDB's name of the codec whose compressed blocks scans return with their records."""
 
     def __init__(self, db_dir: Path, source: Path, levels: int | None = None) -> None:
-        """Open `db_dir`; raise CorruptionError if RocksDB finds corruption.
+        """Open the RocksDB directory `db_dir` read-only.
 
-        Pass `levels` if the store has more than the default number of levels.
+        `source` is the original store's path, which error messages show. Pass `levels` if the
+        database has more than the default number of LSM levels. Raise CorruptionError if RocksDB
+        finds corruption.
         """
         self._db_dir, self._source = db_dir, source
         try:
@@ -167,7 +169,8 @@ class Database:
         if not self._same_tables or any(count != 0 for count in in_memory):
             raise UnreadableError(
                 f"{self._source}: cannot read column family {family} directly: some of its "
-                "records are not in known SST files"
+                "records are not in known SST files (those that the MANIFEST lists), so bkctl "
+                "must read it through RocksDB"
             )
         return self._tables
 
@@ -189,12 +192,12 @@ class Database:
                 f"{self._db_dir}: no space left for temporary files; "
                 "set TMPDIR or --work-dir to a directory with space"
             )
-        if lack := shortage_in_message(text):
-            return StorageError(f"{self._source}: the store cannot be read: {lack}")
+        if shortage := shortage_in_message(text):
+            return StorageError(f"{self._source}: the store cannot be read: {shortage}")
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):
             text = text.removeprefix("Corruption: ")
-        return CorruptionError(f"{self._source}: {text}")
+        return CorruptionError(f"{self._source}: RocksDB cannot read the store: {text}")
 
     def _rocksdb_scan(self, family: str, lower: bytes, upper: bytes, readahead: int | None) -> Scan:
         readahead = self._readahead if readahead is None else readahead

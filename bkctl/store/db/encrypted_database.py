@@ -33,7 +33,8 @@ class EncryptedDatabase(Database):
     def __init__(self, db_dir: Path, source: Path, tables: Tables | None = None) -> None:
         """Open the encrypted store snapshot in `db_dir`; raise CorruptionError if it is corrupt.
 
-        If `tables` is given, the snapshot's SST files are read through it.
+        `source` is the original store's path, which error messages show. `tables` is an existing
+        cache of the snapshot's open SST files; by default a new cache is created.
         """
         self._db_dir, self._source = db_dir, source
         self._blobs: Blobs | None = None

@@ -38,10 +38,12 @@ class MemoryScan:
     def __init__(
         self, tables: Tables, source: Path, family: str, lower: bytes, upper: bytes
     ) -> None:
-        """Prepare the scan; only the snapshot's MANIFEST is read before the first `take`.
+        """Prepare to scan the keys `[lower, upper)` of a column family in an encrypted store.
 
-        `take` raises CorruptionError if RocksDB finds corruption, and StorageError if the decrypted
-        files do not fit in memory.
+        `tables` opens and decrypts the SST files, and `source` is the store's path for messages.
+        Only the MANIFEST is read before the first call of `take`. That method raises
+        CorruptionError if RocksDB finds corruption, and StorageError if the decrypted files do not
+        fit in memory.
         """
         self._tables, self._source = tables, source
         self._family, self._next, self._upper = family, lower, upper
@@ -56,7 +58,7 @@ class MemoryScan:
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
         while True:
-            if self._scan is None and not self._open_part():
+            if self._scan is None and not self._open_subrange():
                 return []
             assert self._scan is not None
             try:
@@ -88,14 +90,14 @@ class MemoryScan:
             self._folder.close()
             self._folder = None
 
-    def _open_part(self) -> bool:
+    def _open_subrange(self) -> bool:
         """Decrypt the SST files of the next key subrange and start a RocksDB scan of them.
 
         Return False if the entire key range has been read.
         """
         if self._next >= self._upper:
             return False
-        start, self._next, files = self._next, *self._part(self._next)
+        start, self._next, files = self._next, *self._next_subrange(self._next)
         try:
             needed = sum(file.size for file in files) + _SPARE
             # Prefer the snapshot's parent directory, if it is on a tmpfs.
@@ -111,7 +113,7 @@ class MemoryScan:
             raise
         return True
 
-    def _part(self, start: bytes) -> tuple[bytes, list[LiveFile]]:
+    def _next_subrange(self, start: bytes) -> tuple[bytes, list[LiveFile]]:
         """Choose the key subrange to decrypt next, beginning at `start`.
 
         Return its end key and the SST files that overlap it.
@@ -135,15 +137,15 @@ class MemoryScan:
         return end, [file for file in left if file.smallest_key < end]
 
     def _fill(self, folder: Path, files: list[LiveFile]) -> None:
-        view, db_dir = self._tables.view(), self._tables.db_dir
+        snapshot_files, db_dir = self._tables.view(), self._tables.db_dir
         for file in files:
-            with view.open(file.name) as reader, (folder / file.name).open("xb") as out:
+            with snapshot_files.open(file.name) as reader, (folder / file.name).open("xb") as out:
                 for offset in range(0, file.size, _CHUNK):
                     out.write(reader.read_at(offset, min(_CHUNK, file.size - offset)))
-        shown = {file.number for file in files}
-        hidden = [file for file in self._tables.state().live_files if file.number not in shown]
+        included = {file.number for file in files}
+        excluded = [file for file in self._tables.state().live_files if file.number not in included]
         path = own_manifest(db_dir)
-        with view.open(path.name) as before, (folder / path.name).open("xb") as out:
+        with snapshot_files.open(path.name) as before, (folder / path.name).open("xb") as out:
             blocks = read_blocks(before.read_at, before.size)
-            out.writelines(without_files(blocks, path, hidden))
+            out.writelines(without_files(blocks, path, excluded))
         (folder / "CURRENT").write_text(f"{path.name}\n")

@@ -28,9 +28,10 @@ _MANY_FILES = 64
 
 
 def fingerprint_range_files(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
-    """Return a hash that identifies the set of SST files with records in `[lower, upper)`.
+    """Return a hash of the SST files that hold a column family's records in `[lower, upper)`.
 
-    Return b"" if the range is small or the files cannot be determined.
+    If two backups get the same hash, the records in the range are unchanged. Return b"" if the
+    range is so small that reading it is as fast, or if the files cannot be determined.
     """
     if database.hidden is not None:
         return b""

@@ -33,8 +33,9 @@ _ATTEMPTS = 20
 class AtRestPlace(Struct, frozen=True):
     """The paths needed to decrypt a store that is encrypted at rest.
 
-    `folder` contains `file.dict` and `key.dict`, and `db_dir` is the RocksDB directory.
-    `master_key` is the key file that the user specified, if any.
+    - `folder`: the directory with TiKV's `file.dict` and `key.dict`.
+    - `db_dir`: the RocksDB directory.
+    - `master_key`: the master key file that the user specified, if any.
     """
 
     folder: Path
@@ -43,13 +44,17 @@ class AtRestPlace(Struct, frozen=True):
 
 
 class AtRest:
-    """Finds the encryption key of each file of a store, using the dictionaries in `folder`."""
+    """Finds the encryption key of each file in a TiKV store that is encrypted at rest.
+
+    The keys come from TiKV's `file.dict` and `key.dict`, which are in the directory `folder`.
+    """
 
     def __init__(self, folder: Path, db_dir: Path, master_key: Path | None, warn: Warn) -> None:
-        """Read `file.dict`; if `master_key` is None, use the key file in TiKV's configuration.
+        """Read TiKV's list of encrypted files, `file.dict`, from the directory `folder`.
 
-        `warn` is called if a key file has unsafe permissions. Raise CorruptionError or SourceError
-        if the dictionary cannot be read.
+        `db_dir` is the RocksDB directory. `master_key` is the master key file, or None to use the
+        one in TiKV's configuration. `warn` is called if a key file has unsafe permissions. Raise
+        CorruptionError or SourceError if `file.dict` cannot be read.
         """
         self.place = AtRestPlace(folder, db_dir, master_key)
         config = read_tikv_config(db_dir)
@@ -150,15 +155,17 @@ _DB_FOLDER = "db"
 class PathFinder:
     """Maps the local path of a store's file to its path in TiKV's file dictionary."""
 
-    def __init__(self, data_dir: Path, db_dir: Path, told_data_dir: str) -> None:
-        """Set up the mapping for a store in the local directories `data_dir` and `db_dir`.
+    def __init__(self, data_dir: Path, db_dir: Path, configured_data_dir: str) -> None:
+        """Prepare to translate local file paths to the paths that TiKV recorded in `file.dict`.
 
-        `told_data_dir` is the data directory in TiKV's configuration. `data_dir` equals `db_dir` if
-        the encryption dictionaries were copied into the RocksDB directory.
+        - `data_dir`: the local directory with the encryption dictionaries. It equals `db_dir` if
+          they were copied into the RocksDB directory.
+        - `db_dir`: the local RocksDB directory.
+        - `configured_data_dir`: the data directory in TiKV's configuration, or "" if unknown.
         """
         self._data_dir = os.path.realpath(data_dir)
         self._db_dir = os.path.realpath(db_dir)
-        self._configured_data_dir = told_data_dir
+        self._configured_data_dir = configured_data_dir
         self._roots: dict[str, str] = {}
         self._real_folders: dict[Path, str] = {}
 
@@ -190,7 +197,9 @@ class PathFinder:
         return [real, *alike]
 
     def _inside(self, real: str) -> str | None:
-        """Return the path relative to TiKV's data directory, or None for a file outside it."""
+        """Return the absolute path `real` relative to TiKV's data directory, or
+        None if outside it.
+        """
         # Checked first: the RocksDB directory may be a symlink, or the data directory itself.
         if real.startswith(f"{self._db_dir}/"):
             at = os.path.relpath(self._db_dir, self._data_dir)
@@ -201,11 +210,11 @@ class PathFinder:
         return None
 
     def _find_root(self, folder: str, names: Iterable[str]) -> str | None:
-        """Work out which path TiKV used for its data directory, from the paths in `file.dict`.
+        """Return the path that TiKV used for its data directory, inferred from `file.dict`.
 
-        `names` are those paths. The result is the part before the subdirectory named `folder`,
-        including any trailing slash, or None if no file is listed directly in that subdirectory.
-        Raise SourceError if the result is ambiguous.
+        `names` are the file paths in `file.dict`, and `folder` is a subdirectory name. For the path
+        `/var/tikv/db/000012.sst` and the folder `db`, return `/var/tikv/`. Return None if no file
+        is listed directly in such a subdirectory. Raise SourceError if several paths are possible.
         """
         if folder not in self._roots:
             inside = re.compile(f"(|.*/){re.escape(folder)}/[^/]+", re.DOTALL)

@@ -115,9 +115,10 @@ def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
     if method == _PLAINTEXT:
         return encrypted.content
     if method != _AES256_GCM:
-        shown = "none" if method is None else ascii(method[:40].decode("utf-8", "replace"))
+        method_name = "none" if method is None else ascii(method[:40].decode("utf-8", "replace"))
         raise SourceError(
-            f"{path}: cannot decrypt the file: bkctl does not support the encryption method {shown}"
+            f"{path}: cannot decrypt the file: bkctl does not support the encryption method "
+            f"{method_name}"
         )
     if "kms_vendor" in metadata or "kms_ciphertext_key" in metadata:
         vendor = metadata.get("kms_vendor", b"").decode("utf-8", "replace")

@@ -122,7 +122,9 @@ class FileDictionary:
         try:
             dictionary = parse(encryptionpb_pb2.FileDictionary, content)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.path}: {e}") from None
+            raise CorruptionError(
+                f"{self.path}: the file dictionary, TiKV's list of encrypted files, is corrupt: {e}"
+            ) from None
         if has_unknown_fields(dictionary):
             raise CorruptionError(
                 f"{self.path}: the file dictionary has fields that bkctl does not know; it "
@@ -141,9 +143,7 @@ class FileDictionary:
             rest = rest[used:]
 
     def _take_records(self, data: bytes) -> int:
-        """Apply the complete `file.dict` change records in `data`; return how
-        many bytes they use.
-        """
+        """Apply the complete `file.dict` change records in `data`; return the bytes consumed."""
         pos = 0
         while pos + _RECORD_HEADER <= len(data):
             name_start = pos + _RECORD_HEADER
@@ -175,7 +175,8 @@ class FileDictionary:
 
     def _damaged(self, pos: int, what: str) -> CorruptionError:
         return CorruptionError(
-            f"{self.path}: corrupt record at offset {self._read_to + pos}: {what}"
+            f"{self.path}: corrupt record at offset {self._read_to + pos}: {what}; TiKV's list of "
+            "encrypted files cannot be read"
         )
 
     def _read(self, offset: int, length: int) -> bytes:

@@ -50,8 +50,8 @@ class KeyDictionary:
         return cipher
 
     def _make(self, key_id: int, method: encryptionpb_pb2.EncryptionMethod, name: str) -> Cipher:
-        word = METHODS.get(method)
-        if word is None:
+        method_name = METHODS.get(method)
+        if method_name is None:
             raise SourceError(
                 f"{name}: cannot decrypt the file: bkctl does not support TiKV's encryption "
                 f"method {method}"
@@ -63,17 +63,19 @@ class KeyDictionary:
             raise CorruptionError(
                 f"{name}: cannot decrypt the file: its data key is missing from {self._path}"
             )
-        if len(key) != ALL_KEY_SIZES[word]:
+        if len(key) != ALL_KEY_SIZES[method_name]:
             raise CorruptionError(
                 f"{name}: cannot decrypt the file: its data key in {self._path} has {len(key)} "
-                f"bytes, the wrong length for {word}"
+                f"bytes, the wrong length for {method_name}"
             )
-        return Cipher(word, key)
+        return Cipher(method_name, key)
 
     def _read(self) -> dict[int, bytes]:
         content = read_envelope(self._path, self._master_keys)
         try:
             dictionary = parse(encryptionpb_pb2.KeyDictionary, content)
         except CorruptionError as e:
-            raise CorruptionError(f"{self._path}: {e}") from None
+            raise CorruptionError(
+                f"{self._path}: the key dictionary, which holds TiKV's data keys, is corrupt: {e}"
+            ) from None
         return {key_id: data_key.key for key_id, data_key in dictionary.keys.items()}

@@ -63,7 +63,12 @@ class MasterKeys:
     """The candidate master keys for decrypting a store's key dictionary."""
 
     def __init__(self, given: Path | None, config: TikvConfig | None, warn: Warn) -> None:
-        """Use only the key file `given` if it is set, otherwise the key files named in `config`."""
+        """Choose where to look for the master key of a store that is encrypted at rest.
+
+        `given` is the key file that the user specified. If it is None, the key files named in
+        TiKV's configuration `config` are used. `warn` is called if a key file has unsafe
+        permissions.
+        """
         self._given, self._config, self._warn = given, config, warn
 
     def load(self, encrypted: Path) -> list[MasterKey]:

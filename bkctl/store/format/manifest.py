@@ -47,14 +47,13 @@ LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 
 
 class LogHistory(Struct, frozen=True):
-    """What a MANIFEST records about write-ahead log (WAL) files, used to detect missing ones.
+    """The facts in a MANIFEST from which missing write-ahead log (WAL) files are detected.
 
-    `start_sequence` and `next_file` are RocksDB's last sequence number and next file number at the
-    time the MANIFEST was created. WAL files created since then hold only writes after sequence
-    number `flushed_to`.
-
-    `named` holds the numbers of those newer WAL files that the MANIFEST mentions and still needs.
-    `kept_from` is the number of the oldest WAL file that RocksDB needs, or 0 if it is not recorded.
+    - `next_file`: RocksDB's next file number when the MANIFEST was created.
+    - `start_sequence`: RocksDB's last sequence number when the MANIFEST was created.
+    - `flushed_to`: a sequence number. WAL files newer than the MANIFEST hold only later writes.
+    - `named`: the numbers of those newer WAL files that the MANIFEST mentions and still needs.
+    - `kept_from`: the number of the oldest WAL file that RocksDB needs, or 0 if not recorded.
     """
 
     next_file: int = 0
@@ -65,14 +64,12 @@ class LogHistory(Struct, frozen=True):
 
 
 class HistoryBuilder:
-    """Collects the information about WAL files from a MANIFEST's version edits
-    into a LogHistory.
-    """
+    """Builds a summary (LogHistory) of the WAL files that a MANIFEST's version edits mention."""
 
     def __init__(self) -> None:
-        self._next_file = self._begun_at = self._flushed_to = 0
+        self._next_file = self._start_sequence = self._flushed_to = 0
         self._named: set[int] = set()
-        self._says_what_is_kept = False
+        self._records_min_log = False
 
     def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
         """Record the WAL numbers in one version edit of the MANIFEST.
@@ -81,10 +78,10 @@ class HistoryBuilder:
         sequence number after the edit.
         """
         # The edits that describe a MANIFEST's initial state have no next file number.
-        self._says_what_is_kept |= MIN_LOG_TO_KEEP in numbers
+        self._records_min_log |= MIN_LOG_TO_KEEP in numbers
         if not self._next_file:
             self._next_file = numbers.get(NEXT_FILE, 0)
-            self._begun_at = self._flushed_to = last_sequence
+            self._start_sequence = self._flushed_to = last_sequence
             return
         for tag in (LOG_NUMBER, MIN_LOG_TO_KEEP):
             if numbers.get(tag, 0) >= self._next_file:
@@ -93,13 +90,17 @@ class HistoryBuilder:
                 self._flushed_to = last_sequence
 
     def history(self, oldest: int, last_sequence: int) -> LogHistory:
-        """Return the collected facts about WAL files, ignoring files numbered below `oldest`."""
-        if not self._says_what_is_kept:
+        """Return the summary of which WAL files must exist according to the MANIFEST.
+
+        `oldest` is the number of the oldest WAL file that is still needed, and `last_sequence` is
+        the database's last sequence number.
+        """
+        if not self._records_min_log:
             # Older RocksDB versions delete WAL files that a fully flushed column family still
             # names.
-            return LogHistory(self._next_file, self._begun_at, last_sequence)
+            return LogHistory(self._next_file, self._start_sequence, last_sequence)
         named = frozenset(number for number in self._named if number >= oldest)
-        return LogHistory(self._next_file, self._begun_at, self._flushed_to, named, oldest)
+        return LogHistory(self._next_file, self._start_sequence, self._flushed_to, named, oldest)
 
 
 MAX_BYTES = 2 << 30
@@ -164,9 +165,17 @@ class ColumnFamily(Struct, frozen=True):
 class ManifestState(Struct, frozen=True):
     """The database state that results from applying all version edits of a MANIFEST.
 
-    WAL files numbered `min_log_number` or higher hold unflushed records. `known_numbers` are the
-    numbers of all live and deleted SST files. `ingested` holds the sequence number of each SST file
-    whose records all share one number, as is the case for ingested files.
+    - `live_files`: the SST files that make up the database.
+    - `families`: the names of the column families.
+    - `min_log_number`: the number of the oldest WAL file that may hold unflushed records.
+    - `last_sequence`: the last sequence number that the MANIFEST records.
+    - `known_numbers`: the numbers of all live and deleted SST files.
+    - `ingested`: the sequence number of each SST file whose records all share one number, as is
+      the case for ingested files.
+    - `tracked_logs`: the WAL files whose synced size the MANIFEST records.
+    - `log_history`: the facts from which missing WAL files are detected.
+    - `family_logs`: the ID, name and oldest needed WAL file of each column family.
+    - `edits`: the history of version edits, from which an incremental backup detects changes.
     """
 
     live_files: tuple[LiveFile, ...]
@@ -217,7 +226,7 @@ class _StateBuilder:
         self._ingested: set[int] = set()
         self._tracked: dict[int, int] = {}
         self._logs = HistoryBuilder()
-        self._forgotten = 0
+        self._logs_deleted_before = 0
         self._edits = Edits()
 
     def apply(self, record: bytes) -> None:
@@ -259,7 +268,7 @@ class _StateBuilder:
         self._ingested.update(edit.single_sequences)
         for number, size in edit.tracked:
             self._tracked[number] = max(size, self._tracked.get(number, 0))
-        self._forgotten = max(self._forgotten, edit.logs_before)
+        self._logs_deleted_before = max(self._logs_deleted_before, edit.logs_before)
         self._last_sequence = max(self._last_sequence, edit.numbers.get(4, 0))
         if family is not None:
             for number in edit.deleted:
@@ -283,7 +292,7 @@ class _StateBuilder:
         # A fully flushed column family releases WAL files before it records a newer number.
         named = min((family.log_number for family in self._families.values()), default=0)
         min_log_number = max(named, self._min_log_to_keep)
-        before = max(self._forgotten, min_log_number)
+        before = max(self._logs_deleted_before, min_log_number)
         return ManifestState(
             live_files=tuple(
                 file for family in self._families.values() for file in family.files.values()

@@ -48,11 +48,13 @@ def with_files(
     state: ManifestState,
     next_log: int,
 ) -> Iterator[bytes]:
-    """Yield the bytes of a copy of a MANIFEST to which the SST `files` are added.
+    """Yield the bytes of a copy of a MANIFEST that also lists the SST files from a WAL replay.
 
-    `blocks` is the content of the original MANIFEST. The added files replace the WAL files numbered
-    below `next_log`. `state` supplies the column families and the last sequence number. The files
-    are in level 0, where approximate key bounds are harmless.
+    - `blocks`, `path`: the content of the original MANIFEST, and its path for error messages.
+    - `files`: the SST files to add. They are in level 0, where approximate key bounds are
+      harmless.
+    - `state`: the source of the column families and the last sequence number.
+    - `next_log`: WAL files with a lower number are marked obsolete, as `files` replace them.
     """
     ends = chain([_release_wals_edit(state, next_log)], _log_numbers(state, next_log))
     records = read_records(blocks, path, torn_tail_ok=True)

@@ -46,15 +46,15 @@ class Edits(Struct):
     checksums: array[int] = field(default_factory=lambda: array("I"))
     moves: list[Move] = field(default_factory=list)
 
-    def add(self, record: bytes, came: Iterable[Span], went: Iterable[Span]) -> None:
-        """Append one MANIFEST version edit to the history.
+    def add(self, record: bytes, ingested: Iterable[Span], dropped: Iterable[Span]) -> None:
+        """Append the encoded MANIFEST version edit `record` to the history of edits.
 
-        `came` holds the key ranges of the SST files that it ingested, and `went` those that it
-        dropped.
+        `ingested` and `dropped` hold the key ranges of the SST files that this edit ingested into
+        the database and dropped from it.
         """
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))
-        self.moves += (Move(len(self.checksums), *span) for span in (*came, *went))
+        self.moves += (Move(len(self.checksums), *span) for span in (*ingested, *dropped))
 
 
 Span = tuple[bytes, bytes]
@@ -91,9 +91,13 @@ class Newest(Struct, frozen=True):
 class Lineage(Struct, frozen=True):
     """The state of a RocksDB database at backup time, from which a later backup detects changes.
 
-    `files` maps the number of each SST file of the write CF to its size. `outline` is a checksum of
-    the MANIFEST entries of those files. `newest` identifies the newest WAL record, and is None if
-    that was not determined.
+    - `manifest`: the name of the MANIFEST file.
+    - `edits`: the number of version edits in the MANIFEST.
+    - `checksum`: the running checksum of those edits.
+    - `last_sequence`: the sequence number of the last write.
+    - `files`: the size of each SST file of the write CF, by file number.
+    - `outline`: a checksum of the MANIFEST entries of those files.
+    - `newest`: the identity of the newest WAL record, or None if that was not determined.
     """
 
     manifest: str

@@ -61,22 +61,26 @@ def check_logs(
     opened: Opener = FileReader,
     options: int = 0,
 ) -> list[KeptLog]:
-    """Validate a store's write-ahead log (WAL) files and decide how much of each to replay.
+    """Validate a store's write-ahead log (WAL) files; return how much of each to replay.
 
-    The result is ordered oldest first. The files are read from their copies in the directory
-    `copies`, using the function `opened`. `options` is the number of the store's newest OPTIONS
-    file, or 0.
+    - `logs`: the WAL files, oldest first. The returned list has the same order.
+    - `copies`: the directory with copies of the WAL files, which are read instead of the
+      originals.
+    - `state`: the parsed MANIFEST.
+    - `point_in_time`: whether to accept corruption and replay only the writes before it.
+    - `opened`: the function that opens a file, decrypting it if necessary.
+    - `options`: the file number of the store's newest OPTIONS file, or 0.
 
     Raise CorruptionError, naming the file, if a WAL file is missing, truncated or corrupt.
     """
     _check_tracked(logs, state)
     read = [_ReadLog(log, read_wal(copies / log.path.name, log.number, opened)) for log in logs]
-    _check_gone(read, state, options)
+    _check_none_missing(read, state, options)
     taken, damaged = _select_wals(read, state)
     if damaged is not None:
         _check_damage(damaged, read, state, point_in_time=point_in_time)
     else:
-        _check_reach(taken, state)
+        _check_not_truncated(taken, state)
     return [
         KeptLog(
             copies / this.log.path.name,
@@ -104,7 +108,7 @@ def _check_tracked(logs: Sequence[OpenLog], state: ManifestState) -> None:
             )
 
 
-def _check_gone(read: Sequence[_ReadLog], state: ManifestState, options: int) -> None:
+def _check_none_missing(read: Sequence[_ReadLog], state: ManifestState, options: int) -> None:
     """Raise CorruptionError if a WAL file other than the newest is missing or empty.
 
     RocksDB does not start a new WAL file while the newest one is empty.
@@ -185,10 +189,12 @@ def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestStat
 def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
     """Return whether SST ingestion can explain a gap in the WAL's sequence numbers.
 
-    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the gap, and
-    `log` is the number of the WAL file before it. Files that were compacted before the MANIFEST was
-    created are no longer listed. For those, the gap is accepted if enough file numbers are
-    unaccounted for.
+    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the gap,
+    `log` is the number of the WAL file before the gap, and `state` is the parsed MANIFEST.
+
+    The MANIFEST does not list ingested files that were compacted before it was created. An older
+    gap is therefore accepted if there are enough unexplained file numbers for one ingested file per
+    missing sequence number.
     """
     history = state.log_history
     ingested = {number for number in state.ingested if number in missing}
@@ -204,9 +210,11 @@ def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
 def _check_damage(
     damaged: _ReadLog, read: Sequence[_ReadLog], state: ManifestState, *, point_in_time: bool
 ) -> None:
-    """Decide whether WAL replay may stop at the corrupt record in the WAL file `damaged`.
+    """Raise CorruptionError unless replay may stop at the corrupt record in the WAL file `damaged`.
 
-    Raise CorruptionError if it may not.
+    Replay may stop there if the record is a partly written last write, or if `point_in_time`
+    recovery was requested. It may never stop there if the SST files in the MANIFEST `state` hold
+    later writes. `read` holds the validation results of all WAL files.
     """
     log, found = damaged.log, damaged.found
     newer = [this for this in read if this.log.number > log.number and this.found.first is not None]
@@ -226,11 +234,12 @@ def _check_damage(
     )
 
 
-def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
-    """Raise CorruptionError if the SST files show that the WAL is truncated.
+def _check_not_truncated(taken: Sequence[_ReadLog], state: ManifestState) -> None:
+    """Raise CorruptionError if SST files hold newer writes than the WAL, which is then truncated.
 
-    They do if a column family was flushed after the last WAL file with writes was closed, and holds
-    writes newer than the end of the WAL. Ingested SST files do not count.
+    `taken` holds the WAL files to be replayed, and `state` is the parsed MANIFEST. Only column
+    families that were flushed after the last WAL file with writes was closed are compared. Ingested
+    SST files are ignored.
     """
     last = next((this for this in reversed(taken) if this.found.first is not None), None)
     if last is None or any(tracked.number == last.log.number for tracked in state.tracked_logs):

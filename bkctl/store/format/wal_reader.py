@@ -47,12 +47,13 @@ Opener = Callable[[Path], FileReader]
 class WalSummary(Struct, frozen=True):
     """The result of validating one write-ahead log (WAL) file.
 
-    `size` is the offset at which the last valid record ends. `first` is the sequence number of the
-    first write, and `next` is the number after the last write. Both are None if the file has no
-    writes. `highest` is the highest sequence number, which is not always the last.
-
-    `trouble` describes the corruption at offset `size`, and is empty if there is none. `is_torn` is
-    true if no valid record follows the corruption, which indicates a partly written record.
+    - `size`: the offset at which the last valid record ends.
+    - `first`: the sequence number of the first write, or None if the file has no writes.
+    - `next`: the sequence number after the last write, or None if the file has no writes.
+    - `highest`: the highest sequence number, which is not always the last.
+    - `trouble`: a description of the corruption at offset `size`, or "" if there is none.
+    - `is_torn`: whether no valid record follows the corruption, as after a partly written
+      record.
     """
 
     size: int
@@ -64,10 +65,11 @@ class WalSummary(Struct, frozen=True):
 
 
 def read_wal(path: Path, number: int, opened: Opener = FileReader) -> WalSummary:
-    """Read the entire WAL file `number` at `path`, which may be a copy, and return its summary.
+    """Validate a WAL file; return its valid length, its sequence numbers and any corruption.
 
-    `opened` opens the file. Memory is bounded by the largest record. Raise StorageError on I/O
-    errors.
+    `number` is the file's RocksDB file number, and `path` may be a copy of the file. `opened` is
+    the function that opens the file. Memory is bounded by the largest record. Raise StorageError on
+    I/O errors.
     """
     size = highest = 0
     first: int | None = None
@@ -82,9 +84,9 @@ def read_wal(path: Path, number: int, opened: Opener = FileReader) -> WalSummary
                     highest = max(highest, next_sequence - 1)
                 size = end
         except BrokenLogError as e:
-            trouble = f"{e} at offset {e.offset}"
+            corruption = f"{e} at offset {e.offset}"
             is_torn = not _has_records_after(file, e.offset, number)
-            return WalSummary(size, first, next_sequence, highest, trouble, is_torn)
+            return WalSummary(size, first, next_sequence, highest, corruption, is_torn)
     return WalSummary(size, first, next_sequence, highest)
 
 
@@ -98,7 +100,9 @@ def read_batches(path: Path, number: int, opened: Opener = FileReader) -> Iterat
         try:
             yield from (batch for batch, _ in _batches(file, number) if batch is not None)
         except BrokenLogError as e:
-            raise CorruptionError(f"{e} at offset {e.offset}") from None
+            raise CorruptionError(
+                f"cannot read the write-ahead log: {e} at offset {e.offset}"
+            ) from None
 
 
 def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]]:
@@ -107,21 +111,21 @@ def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]
     The batch is None for a control record, such as the one that sets the compression type.
     """
     is_compressed = False
-    begin = 0
+    record_start = 0
     for record in read_log(read_blocks(file.read_at, file.size), number):
         if record.kind == FULL:
             yield (
-                _decompress(record.payload, begin) if is_compressed else record.payload,
+                _decompress(record.payload, record_start) if is_compressed else record.payload,
                 record.end,
             )
         else:
             if record.kind == SET_COMPRESSION:
                 is_compressed = record.payload[:1] == _ZSTD
             yield None, record.end
-        begin = record.end
+        record_start = record.end
 
 
-def _decompress(record: bytes, begin: int) -> bytes:
+def _decompress(record: bytes, record_start: int) -> bytes:
     import zstandard  # few logs are compressed
 
     try:
@@ -129,20 +133,20 @@ def _decompress(record: bytes, begin: int) -> bytes:
     except zstandard.ZstdError as e:
         if shortage_from_error(e):
             raise MemoryError from None
-        raise BrokenLogError(begin, f"a WAL record cannot be decompressed ({e})") from None
+        raise BrokenLogError(record_start, f"a WAL record cannot be decompressed ({e})") from None
     if len(plain) > _MAX_BATCH:
-        raise BrokenLogError(begin, "a WAL record decompresses to more than 1 GiB")
+        raise BrokenLogError(record_start, "a WAL record decompresses to more than 1 GiB")
     return plain
 
 
-def _numbers(batch: bytes, begin: int) -> tuple[int, int]:
+def _numbers(batch: bytes, record_start: int) -> tuple[int, int]:
     """Return the first sequence number and the write count of a write batch."""
     if len(batch) < _BATCH.size:
-        raise BrokenLogError(begin, "a WAL record is too short for a write batch")
+        raise BrokenLogError(record_start, "a WAL record is too short for a write batch")
     sequence, count = _BATCH.unpack_from(batch)
     if sequence > _MAX_SEQUENCE:
         raise BrokenLogError(
-            begin, f"a write batch has the sequence number {sequence}, which is too high"
+            record_start, f"a write batch has the sequence number {sequence}, which is too high"
         )
     return sequence, count
 

@@ -36,12 +36,13 @@ Stored = tuple[ByteStrings, StoredValues]
 class Ways(Struct, frozen=True):
     """The data sources that a scan can use to read one column family.
 
-    `tables` returns the SST files, which bkctl normally reads itself. It raises UnreadableError if
-    they do not hold the entire column family. If bkctl's own readers fail for this or any other
-    reason, `plain` starts a RocksDB scan, given a start key and the error.
-
-    `blobs` reads values from Titan's blob files. Blocks compressed with `reused_codec` are also
-    kept in compressed form, so that an SST writer can copy them.
+    - `tables`: returns the SST files, which bkctl normally reads itself. It raises
+      UnreadableError if they do not hold the entire column family.
+    - `plain`: starts a slower scan through RocksDB if bkctl's own readers fail. It receives the
+      start key and the error.
+    - `blobs`: reads values from Titan's blob files.
+    - `reused_codec`: a compression codec. Blocks that use it are also kept in compressed form,
+      so that an SST writer can copy them without recompressing.
     """
 
     tables: Callable[[], Tables]
@@ -62,10 +63,11 @@ class ColumnScan:
         suffixes: Suffixes | None = None,
         hidden: HiddenKeys | None = None,
     ) -> None:
-        """Start a scan of `[lower, upper)` in a column family.
+        """Start a scan of the key range `[lower, upper)` in a column family.
 
-        Keys in the `hidden` ranges are skipped. Keys whose timestamp suffix is outside `suffixes`
-        may be skipped too.
+        - `ways`: the SST files, blob files and RocksDB fallback to read from.
+        - `suffixes`: a filter on MVCC timestamps. Keys that do not match may be skipped.
+        - `hidden`: key ranges that are always skipped, because corrupt files affect them.
         """
         self._hidden = hidden
         self._family, self._ways, self._suffixes = family, ways, suffixes
@@ -154,8 +156,9 @@ class ColumnScan:
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
         """Look up the values of the sorted `keys` directly, without moving the scan position.
 
-        About `plain_bytes` uncompressed bytes are read, so the result may cover only the first few
-        keys. Return None if the keys cannot be looked up this way and must be scanned.
+        Reading stops after about `plain_bytes` uncompressed bytes, so values may be returned for
+        only the first few keys. Return None if a direct lookup fails, for example because a key is
+        missing or only RocksDB can read the files. The caller must then scan for the keys.
         """
         try:
             if self._lookup is None:

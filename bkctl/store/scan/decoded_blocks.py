@@ -46,39 +46,44 @@ class FileBlocks(Struct, frozen=True):
         return FileBlocks(self.blocks.first(count), self.sequence)
 
 
-def uncompressed_block_sizes(stretches: Sequence[FileBlocks]) -> list[int]:
+def uncompressed_block_sizes(file_blocks: Sequence[FileBlocks]) -> list[int]:
     """Return the uncompressed size of each data block in a list of blocks read from SST files."""
-    return [size for stretch in stretches for size in stretch.blocks.sizes]
+    return [size for group in file_blocks for size in group.blocks.sizes]
 
 
 def records(
-    stretches: Sequence[FileBlocks],
+    file_blocks: Sequence[FileBlocks],
     wanted: Suffixes | None = None,
     room: PlainBlocks | None = None,
     most: int | None = None,
 ) -> Columns:
     """Decompress and decode data blocks from one or more SST files into one record batch.
 
-    The blocks are decompressed into `room`, if given. Records whose key does not match the filter
-    `wanted` may be omitted. Raise TooManyError if there are more than `most` records,
-    CorruptionError for an invalid block, and UnreadableError for data that only RocksDB can read.
+    - `file_blocks`: the compressed blocks, grouped by file.
+    - `wanted`: a filter on MVCC timestamps. Records that do not match may be omitted.
+    - `room`: the buffer to decompress into. By default a new one is allocated.
+    - `most`: the maximum number of records. TooManyError is raised if there are more.
+
+    Raise CorruptionError for an invalid block, and UnreadableError for data that only RocksDB can
+    read.
     """
-    blocks = room or PlainBlocks.empty(uncompressed_block_sizes(stretches))
-    unpack([stretch.blocks for stretch in stretches], blocks)
+    blocks = room or PlainBlocks.empty(uncompressed_block_sizes(file_blocks))
+    unpack([group.blocks for group in file_blocks], blocks)
     columns = decode_blocks(blocks, wanted, most)
     if wanted is None:
         # Do this before adding the sequence numbers of ingested files, which the blocks do not
         # contain.
-        columns.values.blocks = _stored_blocks(columns, stretches, blocks)
-    if any(stretch.sequence is not None for stretch in stretches):
-        counts = list(map(len, stretches))
-        ingested = np.repeat([stretch.sequence is not None for stretch in stretches], counts)
-        sequences = np.array([stretch.sequence or 0 for stretch in stretches], np.uint64)
+        columns.values.blocks = _stored_blocks(columns, file_blocks, blocks)
+    if any(group.sequence is not None for group in file_blocks):
+        counts = list(map(len, file_blocks))
+        ingested = np.repeat([group.sequence is not None for group in file_blocks], counts)
+        sequences = np.array([group.sequence or 0 for group in file_blocks], np.uint64)
         rows = row_counts(columns, blocks)
         if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
             raise UnreadableError(
                 "cannot read the SST file directly: the records of an ingested SST file have "
-                "their own sequence numbers"
+                "their own sequence numbers instead of one for the entire file, which bkctl's "
+                "built-in reader does not support"
             )
         trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
         columns.trailers |= np.repeat(trailers, rows)
@@ -86,16 +91,16 @@ def records(
 
 
 def _stored_blocks(
-    columns: Columns, stretches: Sequence[FileBlocks], blocks: PlainBlocks
+    columns: Columns, file_blocks: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> StoredBlocks | None:
     """Return the compressed blocks that can be copied unchanged into a backup's SST file.
 
     A block qualifies if all its records are values with sequence number 0. Return None if no block
     does.
     """
-    if not any(stretch.blocks.stored[0].codec for stretch in stretches):
+    if not any(group.blocks.stored[0].codec for group in file_blocks):
         return None
-    stored = [block for stretch in stretches for block in stretch.blocks.stored]
+    stored = [block for group in file_blocks for block in group.blocks.stored]
     counts = row_counts(columns, blocks)
     firsts = np.cumsum(counts) - counts
     is_reusable = np.logical_and.reduceat(columns.trailers == _PLAIN_TRAILER, firsts)

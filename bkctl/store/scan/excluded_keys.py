@@ -19,7 +19,11 @@ _Record = tuple[bytes, bytes]
 
 
 class HiddenKeys:
-    """Sorted, disjoint ranges of stored keys that scans of certain column families must skip."""
+    """Key ranges that scans of certain column families must skip, because files were corrupt.
+
+    The surviving records of these keys may be outdated. The ranges are sorted and disjoint, and
+    their keys are in the form that RocksDB stores.
+    """
 
     def __init__(self, intervals: Iterable[tuple[bytes, bytes]], families: Sequence[str]) -> None:
         self._bounds = [bound for interval in intervals for bound in interval]
@@ -58,38 +62,38 @@ class HiddenKeys:
         last = bisect_right(self._bounds, keys[total - 1])
         if first == last:
             return np.arange(0) if first % 2 else None
-        is_shown = np.ones(total, np.bool_)
+        is_kept = np.ones(total, np.bool_)
         start = 0
         for number in range(first, last + 1):
             stop = total
             if number < last:
                 stop = bisect_left(range(total), self._bounds[number], start, key=keys.__getitem__)
             if number % 2:
-                is_shown[start:stop] = False
+                is_kept[start:stop] = False
             start = stop
-        return np.flatnonzero(is_shown)
+        return np.flatnonzero(is_kept)
 
 
 class ShownRecords:
-    """A RecordScan that skips the records of excluded keys."""
+    """Wraps a record scan and omits the records whose keys are in the excluded ranges `hidden`."""
 
     def __init__(self, scan: RecordScan, hidden: HiddenKeys) -> None:
         self._scan, self._hidden = scan, hidden
 
     def take(self, count: int) -> list[_Record]:
         while records := self._scan.take(count):
-            if shown := self._shown(records):
-                return shown
+            if kept := self._without_excluded(records):
+                return kept
         return []
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[_Record]:
         while records := self._scan.take_bounded(count, plain_bytes):
-            if shown := self._shown(records):
-                return shown
+            if kept := self._without_excluded(records):
+                return kept
         return []
 
     def seek(self, key: bytes) -> None:
         self._scan.seek(key)
 
-    def _shown(self, records: list[_Record]) -> list[_Record]:
+    def _without_excluded(self, records: list[_Record]) -> list[_Record]:
         return [record for record in records if not self._hidden.has(record[0])]

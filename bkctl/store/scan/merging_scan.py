@@ -67,9 +67,11 @@ class MergedScan:
     ) -> None:
         """Start a scan of the key range `[lower, upper)` in a column family.
 
-        The first batch reads about `first` bytes from each sorted run of SST files. Records whose
-        MVCC timestamp does not match the filter `suffixes` may be omitted. Without that filter,
-        blocks compressed with `reused_codec` are kept so that an SST writer can copy them.
+        - `tables`: the store's SST files.
+        - `first`: about how many bytes the first batch reads from each sorted run of SST files.
+        - `suffixes`: a filter on MVCC timestamps. Records that do not match may be omitted.
+        - `reused_codec`: a compression codec. If there is no filter, blocks that use this codec are
+          also kept in compressed form, so that an SST writer can copy them.
 
         Raise UnreadableError or CorruptionError if this reader cannot read the files.
         """
@@ -83,7 +85,7 @@ class MergedScan:
         # The record size, and so the number of records, is unknown before the first batch.
         self._wanted = min(first * len(self._cursors), SCAN_CHUNK, _MAX_CHUNK)
         # Decoded records that must wait for other runs, and the last position returned.
-        self._rest: Columns | None = None
+        self._held_back: Columns | None = None
         self._passed: Position | None = None
         self._last: bytes | None = None
 
@@ -98,17 +100,17 @@ class MergedScan:
         Raise UnreadableError for a record that only RocksDB can read, CorruptionError or
         StorageError. After an error, `last_key` shows how far the scan got.
         """
-        while self._cursors or self._rest is not None:
-            merged = self._window()
+        while self._cursors or self._held_back is not None:
+            merged = self._merge_next_batch()
             if merged is None:
                 continue
-            keys, values = _shown(merged, self._last)
+            keys, values = _visible_records(merged, self._last)
             self._last = merged.keys[len(merged) - 1]
             if len(keys):
                 return keys, values
         return None
 
-    def _window(self) -> Columns | None:
+    def _merge_next_batch(self) -> Columns | None:
         """Read the next blocks of all sorted runs and merge their records into one batch.
 
         Return None if the batch has no records.
@@ -116,7 +118,7 @@ class MergedScan:
         self._read()
         before = sum(cursor.taken for cursor in self._cursors)
         most = _MAX_RECORDS * 3 // 2
-        in_order, mixed = decoded(self._cursors, self._suffixes, self._rest, most)
+        in_order, mixed = decoded(self._cursors, self._suffixes, self._held_back, most)
         size = sum(cursor.taken for cursor in self._cursors) - before
         count = sum(map(len, (*in_order, *mixed)))
         # If most records are filtered out, there is room to read more blocks.
@@ -125,9 +127,9 @@ class MergedScan:
         if count:
             self._wanted = min(self._wanted, size * _MAX_RECORDS // count)
         self._cursors = [cursor for cursor in self._cursors if cursor.goes_on]
-        if self._rest is not None:
-            (mixed or in_order).append(self._rest)
-            self._rest = None
+        if self._held_back is not None:
+            (mixed or in_order).append(self._held_back)
+            self._held_back = None
         if mixed:
             in_order.append(_sorted(mixed))
             mixed.clear()
@@ -146,8 +148,10 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Remove the records that sort after `bound` from `pieces`; keep them
-        for the next merge.
+        """Hold back the records that sort after the position `bound` until the next merge.
+
+        Records after `bound` cannot be returned yet, because unread blocks may hold earlier keys.
+        They are removed from the record batches `pieces` in place.
         """
         before: list[Columns] = []
         after: list[Columns] = []
@@ -159,7 +163,7 @@ class MergedScan:
             if count:
                 before.append(piece if count == total else piece.slice(0, count))
         pieces[:] = before
-        self._rest = merge(after).compact() if after else None
+        self._held_back = merge(after).compact() if after else None
 
     def _read(self) -> None:
         """Read the data blocks for the next batch from the sorted runs of SST files.
@@ -193,10 +197,11 @@ class MergedScan:
         return merged.slice(start, stop) if start < stop else None
 
 
-def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, StoredValues]:
-    """Return the newest record of each key, unless that record is a deletion.
+def _visible_records(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, StoredValues]:
+    """Return the keys and values that a reader sees in the sorted record batch `columns`.
 
-    Records of the key `previous` are left out too.
+    Only the newest record of each key counts, and deleted keys are omitted. The key `previous` is
+    omitted too, because the previous batch has already handled it.
     """
     kinds = columns.trailers & _KIND_MASK
     is_value = kinds == _VALUE
@@ -211,7 +216,7 @@ def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, Store
     if not is_known.all():
         raise UnreadableError(
             "cannot read the SST files directly: an SST file has a record that is neither a "
-            "value nor a deletion"
+            "value nor a deletion, which bkctl's built-in reader does not support"
         )
     stored = StoredValues(columns.values, is_blob)
     index = np.flatnonzero(is_first & is_value)
@@ -227,7 +232,7 @@ def merge(pieces: Sequence[Columns]) -> Columns:
     most = max(range(len(pieces)), key=lambda number: len(pieces[number]))
     others = [piece for number, piece in enumerate(pieces) if number != most]
     if len(pieces[most]) >= _MANY * sum(map(len, others)):
-        merged = _put_among(pieces[most], merge(others))
+        merged = _insert_sorted(pieces[most], merge(others))
         if merged is not None:
             return merged
     return _sorted(pieces)
@@ -302,7 +307,7 @@ def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None
     )
 
 
-def _put_among(many: Columns, few: Columns) -> Columns | None:
+def _insert_sorted(many: Columns, few: Columns) -> Columns | None:
     """Merge the small record batch `few` into the large batch `many` by binary search.
 
     Return None if a key of `few` has several records in `many`. The caller must then sort instead.

@@ -63,11 +63,11 @@ class Lookup:
             if not len(wanted):
                 continue
             room = max(1, least, min(share, left))
-            stretches, count = self._read(run, largest, listed[:count], wanted, room)
-            if not stretches:
+            file_blocks, count = self._read(run, largest, listed[:count], wanted, room)
+            if not file_blocks:
                 continue
-            left -= sum(stretch.size for stretch in stretches)
-            columns = records(stretches)
+            left -= sum(group.size for group in file_blocks)
+            columns = records(file_blocks)
             wanted = wanted[wanted < count]
             rows, is_found = search(columns.keys, keys.take(wanted))
             rows, wanted = rows[is_found], wanted[is_found]
@@ -91,12 +91,17 @@ class Lookup:
         wanted: I64,
         plain_bytes: int,
     ) -> tuple[list[FileBlocks], int]:
-        """Read the data blocks of a sorted run that may contain the keys at the positions `wanted`.
+        """Read the data blocks that may contain certain keys from non-overlapping SST files.
+
+        - `run`: the SST files, in key order.
+        - `largest`: the largest key of each of those files.
+        - `keys`, `wanted`: the sorted keys, and the positions of those to search for.
+        - `plain_bytes`: the number of uncompressed bytes after which reading stops.
 
         Return the blocks and a count: the blocks cover `keys[:count]`. The count is less than
-        `len(keys)` if reading stopped at the limit of `plain_bytes`.
+        `len(keys)` if reading stopped at the limit.
         """
-        stretches: list[FileBlocks] = []
+        file_blocks: list[FileBlocks] = []
         left, file_number = plain_bytes, 0
         numbers = iter(wanted.tolist())
         number = next(numbers, None)
@@ -109,7 +114,7 @@ class Lookup:
                 number = next(numbers, None)
                 continue
             if left <= 0:
-                return stretches, number
+                return file_blocks, number
             table = self._tables.open(file)
             # The blocks to read, the first key of each, and their compressed size.
             blocks: list[int] = []
@@ -127,15 +132,15 @@ class Lookup:
             if not blocks:
                 continue
             content = table.read_single(blocks, left)
-            stretches.append(content)
+            file_blocks.append(content)
             if len(content) < len(blocks):
-                return stretches, firsts[len(content)]
+                return file_blocks, firsts[len(content)]
             left -= content.size
-        return stretches, len(keys)
+        return file_blocks, len(keys)
 
 
 def _newest(run: SortedRun) -> int:
-    """Return the highest sequence number in a sorted run."""
+    """Return the highest RocksDB sequence number in the SST files of `run`."""
     return max(file.largest_sequence for file in run.files)
 
 

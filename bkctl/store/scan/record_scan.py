@@ -42,7 +42,11 @@ class RowScan:
     """
 
     def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
-        """Start the scan; raise UnreadableError for unsupported files, or CorruptionError."""
+        """Start a scan of the keys `[lower, upper)` of a column family in the SST files `tables`.
+
+        Raise UnreadableError for files that only RocksDB can read, and CorruptionError for corrupt
+        files.
+        """
         runs = tables.runs(family, lower, upper)
         self._records = heapq.merge(*(_records(tables, run, lower, upper) for run in runs))
         self.last_key: bytes | None = None
@@ -123,7 +127,8 @@ def _decoded(block: bytes, sequence: int | None) -> list[_Record]:
         if any(trailer > _KIND_MASK for trailer in trailers):
             raise UnreadableError(
                 "cannot read the SST file directly: the records of an ingested SST file have "
-                "their own sequence numbers"
+                "their own sequence numbers instead of one for the entire file, which bkctl's "
+                "built-in reader does not support"
             )
         trailers = [sequence << KIND_BITS | trailer for trailer in trailers]
     unknown = [t & _KIND_MASK for t in trailers if t & _KIND_MASK not in _KINDS]

@@ -36,12 +36,14 @@ def position(columns: Columns, index: int) -> Position:
 class Cursor:
     """Reads the data blocks of one sorted run (non-overlapping SST files) in `[lower, upper)`.
 
-    `plan` chooses blocks from the file indexes, and `read` then fetches them together. After
-    `read`, all records up to the position `reached` have been read.
+    `plan` chooses blocks from the file indexes, and `read` then fetches them together.
 
-    `stretches` holds the blocks that are read but not yet decoded, and `size` is their uncompressed
-    size. `taken` counts the bytes decoded so far. Blocks compressed with `reused_codec` are also
-    kept in compressed form.
+    - `reached`: after `read`, the sort key up to which all records have been read.
+    - `stretches`: the blocks that are read but not yet decoded, grouped by read.
+    - `size`: the uncompressed size of those blocks.
+    - `taken`: the number of bytes decoded so far.
+    - `reused_codec`: a compression codec. Blocks that use it are also kept in compressed form,
+      so that an SST writer can copy them.
     """
 
     def __init__(
@@ -59,19 +61,19 @@ class Cursor:
         self.stretches: list[FileBlocks] = []
         self.size = self.taken = 0
         # The values of `_file`, `_block` and `_stop` at the start of each entry in `stretches`.
-        self._beginnings: list[tuple[int, int, int]] = []
+        self._read_starts: list[tuple[int, int, int]] = []
 
     @property
     def goes_on(self) -> bool:
-        """Whether the run may have more records to read."""
+        """Whether this cursor's SST files may have more records to read."""
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Choose the next data blocks to read from the current SST file; return their estimated
-        size.
+        """Choose the data blocks that the next `read` fetches from the current SST file.
 
-        At least one block is chosen. The choice tries to reach past the key `beyond`, or as far as
-        possible if that is None. It is kept roughly between `least` and `most` uncompressed bytes.
+        At least one block is chosen, and roughly between `least` and `most` uncompressed bytes.
+        Within those limits, the blocks extend past the key `beyond`, or as far as possible if that
+        is None. Return their estimated uncompressed size.
         """
         table = self._table
         if table is None:
@@ -93,7 +95,9 @@ class Cursor:
         return expected
 
     def read(self) -> None:
-        """Read the planned blocks, or fewer if they decompress to far more than expected."""
+        """Read the data blocks that `plan` chose, or fewer if they are far
+        larger than estimated.
+        """
         if self._table is None:
             return
         file = self._files[self._file]
@@ -116,7 +120,7 @@ class Cursor:
         is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
         stretch = table.read(self._block, self._planned, most, for_reuse=is_reused)
-        self._beginnings.append((self._file, self._block, self._stop))
+        self._read_starts.append((self._file, self._block, self._stop))
         size, stop = stretch.size, self._block + len(stretch)
         self._ratio = size / table.stored_bytes(self._block, stop)
         self._block = self._planned = stop
@@ -125,11 +129,10 @@ class Cursor:
         self.stretches.append(stretch)
 
     def put_back(self, share: float) -> bool:
-        """Discard the last of the data blocks that were read but not decoded, to read them again
-        later.
+        """Shrink the next batch by discarding its last data blocks, which are read again later.
 
-        `share` is the fraction of the blocks to keep. At least one block is kept. Return whether
-        any block was discarded.
+        `share` is the fraction of the read but undecoded blocks to keep. At least one block is
+        kept. Return whether any block was discarded.
         """
         total = sum(map(len, self.stretches))
         count = max(1, int(share * total))
@@ -141,7 +144,7 @@ class Cursor:
             number += 1
         self.stretches[number:] = [self.stretches[number].first(count)]
         self.size = sum(stretch.size for stretch in self.stretches)
-        self._file, first, self._stop = self._beginnings[number]
+        self._file, first, self._stop = self._read_starts[number]
         self._block = self._planned = first + count
         self._table = self._tables.open(self._files[self._file])
         self.read()
@@ -149,7 +152,7 @@ class Cursor:
 
     def release_decoded(self) -> None:
         """Release the blocks that have been decoded."""
-        self.stretches, self._beginnings = [], []
+        self.stretches, self._read_starts = [], []
         self.taken, self.size = self.taken + self.size, 0
 
     def note_decoded_range(self, first: Position, last: Position) -> None:
@@ -166,15 +169,18 @@ class Cursor:
 
 
 def decoded(
-    cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None, most: int
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, held_back: Columns | None, most: int
 ) -> tuple[list[Columns], list[Columns]]:
-    """Decode the data blocks that the `cursors` have read into record batches.
+    """Decode the SST data blocks that the `cursors` have read into record batches.
 
-    Return two lists: the batches that are sorted, and the batches that still need sorting. All
-    values share one buffer. The values of `rest`, the records left over from the previous merge,
-    are moved into it too.
+    - `cursors`: one reader per sorted run (non-overlapping SST files).
+    - `suffixes`: a filter on MVCC timestamps. Records that do not match may be omitted.
+    - `held_back`: the records left over from the previous merge. Their values are moved into
+      the one buffer that all decoded values share.
+    - `most`: the record limit. If there are more records, some blocks are left for a later
+      call.
 
-    If there are more than `most` records, some blocks are left for a later call. Raise
+    Return two lists: the batches that are sorted, and the batches that still need sorting. Raise
     UnreadableError or CorruptionError if a block cannot be decoded.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
@@ -184,9 +190,9 @@ def decoded(
     if small := [cursor for cursor in read if cursor.size < _SMALL]:
         groups.append(small)
     sizes = [uncompressed_block_sizes(_stretches(group)) for group in groups]
-    rooms = PlainBlocks.sharing(sizes, 0 if rest is None else len(rest.values.data))
-    if rest is not None:
-        rest.values = rest.values.moved(rooms[-1].data, rooms[-1].stop)
+    rooms = PlainBlocks.sharing(sizes, 0 if held_back is None else len(held_back.values.data))
+    if held_back is not None:
+        held_back.values = held_back.values.moved(rooms[-1].data, rooms[-1].stop)
     in_order: list[Columns] = []
     mixed: list[Columns] = []
     left = most
@@ -204,9 +210,11 @@ def _stretches(cursors: Sequence[Cursor]) -> list[FileBlocks]:
 def _decode(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int
 ) -> Columns | None:
-    """Decode the blocks that `cursors` have read into one batch, one sorted run after another.
+    """Decode the SST data blocks that `cursors` have read into one record batch.
 
-    Return None if the filter `suffixes` leaves no record.
+    Each cursor's records follow those of the previous cursor, without merging. `room` is the buffer
+    to decompress into, and `most` limits the number of records. Return None if no record matches
+    the MVCC timestamp filter `suffixes`.
     """
     columns, room = _at_most(cursors, suffixes, room, most)
     blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
@@ -248,9 +256,10 @@ def _positions(columns: Columns, index: I64) -> list[Position]:
 
 
 def _check_order(columns: Columns, starts: I64) -> None:
-    """Check that each run's records are in internal key order; the runs start at `starts`.
+    """Raise CorruptionError unless each section of a record batch is in RocksDB's key order.
 
-    Set `columns.is_distinct` if all keys are distinct and ascending.
+    The batch `columns` has one section per sorted run of SST files, and `starts` holds the first
+    row of each. Also set `columns.is_distinct` if the keys of the entire batch strictly ascend.
     """
     if columns.is_distinct:
         return

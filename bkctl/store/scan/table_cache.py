@@ -99,10 +99,11 @@ class SstTable:
         return first, min(stop, len(self))
 
     def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
-        """Choose how many data blocks to read, starting at block number `first`.
+        """Choose how many data blocks to read next; return the number of the first block to leave.
 
-        Return the number of the first block not to read, which is at most `stop`. The read tries to
-        reach the key `beyond`, within the limits of `least` and `most` compressed bytes.
+        - `first`, `stop`: the half-open range of block numbers to choose from.
+        - `least`, `most`: the approximate minimum and maximum of compressed bytes to read.
+        - `beyond`: the key that the read should reach, or None to read up to the maximum.
         """
         offsets, start = self._offsets, self._offsets[first]
         if beyond is not None:
@@ -160,7 +161,7 @@ class SstTable:
 
 
 def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:
-    """Return the separators, offsets and sizes of all data blocks."""
+    """Return the index key, file offset and size of every data block in `sst`, as three arrays."""
     separators: list[bytes] = []
     offsets, sizes = array("Q"), array("Q")
     shape = sst.properties.index
@@ -181,11 +182,13 @@ def _check_readable(sst: SstReader) -> None:
         )
     if properties.num_range_deletions or RANGE_DELETIONS in sst.meta_blocks:
         raise UnreadableError(
-            f"{sst.name}: cannot read the SST file directly: it holds range deletions"
+            f"{sst.name}: cannot read the SST file directly: it holds range deletions, which "
+            "bkctl's built-in reader does not support"
         )
     if properties.num_merge_operands:
         raise UnreadableError(
-            f"{sst.name}: cannot read the SST file directly: it holds merge operands"
+            f"{sst.name}: cannot read the SST file directly: it holds merge operands, which "
+            "bkctl's built-in reader does not support"
         )
 
 
@@ -217,10 +220,11 @@ class Tables:
     def __init__(self, db_dir: Path, files: SnapshotFiles | None = None) -> None:
         """Prepare to read the SST files of the store snapshot in `db_dir`, without opening any yet.
 
-        If `files` is given, it is used to open them.
+        `files` is the object that opens and decrypts the snapshot's files. By default one is
+        created on first use.
         """
         self.db_dir = db_dir
-        self._view_files = files
+        self._snapshot_files = files
         self._state: ManifestState | None = None
         self._files: dict[str, list[LiveFile]] | None = None
         self._open: OrderedDict[int, SstTable] = OrderedDict()
@@ -272,7 +276,9 @@ class Tables:
         return runs
 
     def open(self, file: LiveFile) -> SstTable:
-        """Return the open table for `file`; a later call may evict and close it."""
+        """Return a cached reader for the SST file `file`; a later call may evict and close the
+        reader.
+        """
         table = self._open.get(file.number)
         if table is None:
             table = SstTable(self.view().open(file.name), file)
@@ -295,6 +301,6 @@ class Tables:
 
     def view(self) -> SnapshotFiles:
         """Return the object that opens, and if necessary decrypts, the snapshot's files."""
-        if self._view_files is None:
-            self._view_files = SnapshotFiles(self.db_dir)
-        return self._view_files
+        if self._snapshot_files is None:
+            self._snapshot_files = SnapshotFiles(self.db_dir)
+        return self._snapshot_files

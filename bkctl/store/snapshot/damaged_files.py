@@ -27,10 +27,13 @@ _DATA, _DATA_END = b"z", b"{"
 
 
 class LostKeys(Struct, frozen=True):
-    """A range `[lower, upper)` of stored keys whose data was lost to a corrupt file.
+    """A key range whose data was lost because a file of the store is corrupt.
 
-    `why` is the error message that names the file. If `only_values` is true, the keys still exist,
-    but their values were in a lost Titan blob file.
+    - `family`: the column family.
+    - `lower`, `upper`: the range `[lower, upper)`, with keys in the form that RocksDB stores.
+    - `why`: the error message that names the file.
+    - `only_values`: whether the keys still exist, and only their values in a Titan blob file
+      are lost.
     """
 
     family: str
@@ -41,23 +44,26 @@ class LostKeys(Struct, frozen=True):
 
 
 def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
-    """Yield the key ranges affected by blob files that could not be opened."""
+    """Yield the key ranges whose values are lost because Titan blob files could not be opened.
+
+    `blobs` maps each such file to its error message.
+    """
     for file, why in blobs.items():
         # An old Titan version may not record a file's key range, so it could hold any key.
         upper = file.largest_key + b"\0" if file.largest_key else _DATA_END
         yield LostKeys(BLOB_FAMILY, file.smallest_key or _DATA, upper, why, only_values=True)
 
 
-def _make_readable(view: StoreSnapshot, name: str) -> None:
+def _make_readable(snapshot: StoreSnapshot, name: str) -> None:
     """Replace a snapshot file that has I/O errors with a copy in which the bad pages are zeros.
 
     The records in those pages are detected later, when their checksums do not match.
     """
-    with FileReader(view.db_dir / name) as reader:
+    with FileReader(snapshot.db_dir / name) as reader:
         if all(_readable(reader, at, _PIECE) for at in range(0, reader.size, _PIECE)):
             return
         pages = [(at, min(_PAGE, reader.size - at)) for at in range(0, reader.size, _PAGE)]
-        view.put_file(name, (_readable(reader, *page) or bytes(page[1]) for page in pages))
+        snapshot.put_file(name, (_readable(reader, *page) or bytes(page[1]) for page in pages))
 
 
 def _readable(reader: FileReader, offset: int, length: int) -> bytes:
@@ -67,7 +73,7 @@ def _readable(reader: FileReader, offset: int, length: int) -> bytes:
     return b""
 
 
-def heal(view: StoreSnapshot) -> tuple[LostKeys, ...]:
+def heal(snapshot: StoreSnapshot) -> tuple[LostKeys, ...]:
     """Check all files of a store snapshot, remove corrupt parts, and return the lost key ranges.
 
     Raise CorruptionError if Region metadata is lost, and StorageError if there is no space for the
@@ -75,9 +81,9 @@ def heal(view: StoreSnapshot) -> tuple[LostKeys, ...]:
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
-    for file in view.live_files():
+    for file in snapshot.live_files():
         try:
-            found = list(_heal_file(view, file))
+            found = list(_heal_file(snapshot, file))
         except CorruptionError as e:
             dropped.append(file)
             ends = file.smallest_key, file.largest_key + b"\0"
@@ -89,13 +95,13 @@ def heal(view: StoreSnapshot) -> tuple[LostKeys, ...]:
                 "current data cannot be distinguished from stale data, so nothing can be salvaged"
             )
     if dropped:
-        view.drop_files(dropped)
-    for blob in view.blob_files:
-        _make_readable(view, f"{FOLDER}/{blob.name}")
+        snapshot.drop_files(dropped)
+    for blob in snapshot.blob_files:
+        _make_readable(snapshot, f"{FOLDER}/{blob.name}")
     return tuple(lost)
 
 
-def _heal_file(view: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
+def _heal_file(snapshot: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
     """Replace an SST file that has corrupt blocks with a repaired copy; yield the lost ranges.
 
     Raise CorruptionError if the entire file is lost.
@@ -103,17 +109,17 @@ def _heal_file(view: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
     # Imported late: it loads NumPy, which inspecting a store does not need.
     from bkctl.sst.check.salvage import Patch, find_damage
 
-    if file.name in view.lost:
-        raise CorruptionError(view.lost[file.name])
-    shown = str(view.source / file.name)
-    path = view.db_dir / file.name
-    with view.open_copy(path) as reader:
+    if file.name in snapshot.lost:
+        raise CorruptionError(snapshot.lost[file.name])
+    display_path = str(snapshot.source / file.name)
+    path = snapshot.db_dir / file.name
+    with snapshot.open_copy(path) as reader:
         try:
-            damage = find_damage(reader, shown, file.smallest_key)
+            damage = find_damage(reader, display_path, file.smallest_key)
         except StorageError as e:
-            raise CorruptionError(str(e).replace(str(path), shown)) from None
+            raise CorruptionError(str(e).replace(str(path), display_path)) from None
         if damage:
-            view.replace_file(file.name, Patch(reader, shown).pieces(damage))
+            snapshot.replace_file(file.name, Patch(reader, display_path).pieces(damage))
     for block in damage.blocks:
-        why = block.what.replace(str(path), shown)
+        why = block.what.replace(str(path), display_path)
         yield LostKeys(file.family, block.lower, block.upper + b"\0", why)

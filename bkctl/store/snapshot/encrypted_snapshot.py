@@ -58,10 +58,11 @@ class EncryptedSnapshot(StoreSnapshot):
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """Take a snapshot of the encrypted store in `work_dir`.
+        """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
 
-        The arguments and errors are those of StoreSnapshot. SourceError is also raised if the
-        encryption keys are unavailable.
+        The arguments and errors are those of the base class, StoreSnapshot. In addition, WAL replay
+        stops once `is_cancelled` returns true, and SourceError is raised if the encryption keys are
+        unavailable.
         """
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
@@ -153,7 +154,8 @@ class EncryptedSnapshot(StoreSnapshot):
     def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> None:
         """Look up the encryption key of the store file `path` and record it under `name`.
 
-        Raise CorruptionError if the file has no key and is not valid plaintext (`is_plain`).
+        `what` is the file's type for the error message. `is_plain` says whether the file is valid
+        without decryption. Raise CorruptionError if it is not and has no key.
         """
         key = self._at_rest.key_of(path)
         if key is not None:
@@ -169,10 +171,10 @@ class EncryptedSnapshot(StoreSnapshot):
         """
         key = self._at_rest.key_of(log.path)
         head = read_file_chunks(log.descriptor, min(log.size, BLOCK_SIZE), key)
-        begins = beginning(b"".join(head))
-        is_plain = begins not in (Beginning.CUT, Beginning.DAMAGED)
+        first_record = beginning(b"".join(head))
+        is_plain = first_record not in (Beginning.CUT, Beginning.DAMAGED)
         self._find_key(log.path, log.path.name, "WAL file", is_plain=is_plain)
-        if begins is Beginning.DAMAGED and not self._point_in_time:
+        if first_record is Beginning.DAMAGED and not self._point_in_time:
             raise CorruptionError(
                 f"{log.path}: the write-ahead log is corrupt: it does not start with a valid "
                 "record after decryption; use --recovery point-in-time to read only the writes "
@@ -180,7 +182,11 @@ class EncryptedSnapshot(StoreSnapshot):
             )
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """Replace a file of the snapshot with `pieces`, encrypted with the snapshot's own key."""
+        """Replace the snapshot's file `name` with the byte chunks `pieces`, written encrypted.
+
+        The encryption key is a temporary one that belongs to the snapshot. The store is not
+        changed.
+        """
         key = FileKey(self._own_cipher, new_iv())
         self.put_file(name, map(key.cipher.at(key.iv, 0).update, pieces))
         self._keys[name] = key

@@ -62,23 +62,26 @@ def log_pieces(logs: Iterable[tuple[int, Iterable[bytes]]], size: int) -> Iterat
     A chunk ends with the write batch that fills it; batches are never split.
     """
     batches: dict[int, list[bytes]] = {}
-    so_far = 0
-    for number, of_log in logs:
-        for batch in of_log:
+    total_size = 0
+    for number, log_batches in logs:
+        for batch in log_batches:
             batches.setdefault(number, []).append(batch)
-            so_far += len(batch)
-            if so_far >= size:
-                yield LogPiece(batches, so_far)
-                batches, so_far = {}, 0
+            total_size += len(batch)
+            if total_size >= size:
+                yield LogPiece(batches, total_size)
+                batches, total_size = {}, 0
     if batches:
-        yield LogPiece(batches, so_far)
+        yield LogPiece(batches, total_size)
 
 
 class EncryptedWriter:
     """Writes encrypted SST files and an updated MANIFEST into a store snapshot.
 
-    `keys` maps the snapshot's files to their keys and is updated in place. `cipher` encrypts new
-    files. `manifest` is the store's MANIFEST, for messages, and `state` is the snapshot's state.
+    - `db_dir`: the snapshot directory.
+    - `keys`: the encryption key of each file in the snapshot, by name. It is updated in place.
+    - `cipher`: the cipher that encrypts new files.
+    - `state`: the snapshot's parsed MANIFEST.
+    - `manifest`: the path of the store's own MANIFEST, for messages.
     """
 
     def __init__(
@@ -97,10 +100,13 @@ class EncryptedWriter:
     def replay(
         self, piece: LogPiece, flush: Callable[[Path], None]
     ) -> tuple[tuple[LiveFile, ...], int]:
-        """Replay a WAL chunk into new SST files; return the files and the last sequence number.
+        """Replay the WAL chunk `piece` into new encrypted SST files in the store snapshot.
 
-        `flush` makes RocksDB replay a directory. The files become visible only after `add`. Raise
-        CorruptionError if replay fails, and StorageError if memory or disk space runs out.
+        `flush` is a function that makes RocksDB replay the WAL in a given directory. Return the new
+        files and the last sequence number. Readers see the files only after they are passed to
+        `add`.
+
+        Raise CorruptionError if replay fails, and StorageError if memory or disk space runs out.
         """
         # The data is stored twice: as a WAL and, with record overhead, as SST files.
         needed = 5 * piece.size // 2 + _REPLAY_SPARE
@@ -110,9 +116,9 @@ class EncryptedWriter:
                 piece.write(folder, self.state)
             flush(folder)
             manifest = own_manifest(folder)
-            made = read_manifest(manifest.read_bytes(), manifest)
-            files = tuple(self._take_over(folder, file) for file in made.live_files)
-            return files, made.last_sequence
+            replayed = read_manifest(manifest.read_bytes(), manifest)
+            files = tuple(self._encrypt_into_snapshot(folder, file) for file in replayed.live_files)
+            return files, replayed.last_sequence
 
     def add(self, files: Sequence[LiveFile], last_sequence: int) -> None:
         """Add `files` to the snapshot's MANIFEST and mark all WAL files as no longer needed."""
@@ -126,7 +132,7 @@ class EncryptedWriter:
         with open_plain(path, key) as after:
             self.state = read_manifest(read_blocks(after.read_at, after.size), self._manifest)
 
-    def _take_over(self, folder: Path, file: LiveFile) -> LiveFile:
+    def _encrypt_into_snapshot(self, folder: Path, file: LiveFile) -> LiveFile:
         """Encrypt an SST file from the tmpfs into the snapshot, under a new file number."""
         own = structs.replace(file, number=next(self._numbers))
         target = self._db_dir / own.name

@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 class NamedManifest:
     """The current MANIFEST of a RocksDB or Titan directory, as named by its CURRENT file.
 
-    `opened` sets `size` and the encryption key `key`, which is None if the file is not encrypted.
+    - `path`: the MANIFEST file.
+    - `size`: the file's size in bytes, set when the method `opened` opens the file.
+    - `key`: the file's encryption key, set at the same time; None if the file is not encrypted.
     """
 
     def __init__(self, folder: Path, at_rest: AtRest | None) -> None:
@@ -93,7 +95,10 @@ class NamedManifest:
 
 
 def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
-    """Return the error for a file that is not valid plaintext and has no entry in file.dict."""
+    """Return the error for a file that appears encrypted but has no key in TiKV's `file.dict`.
+
+    `what` is the type of the file at `path`, such as "SST file".
+    """
     return CorruptionError(
         f"{path}: not a valid unencrypted {what}, and {at_rest.path} has no entry for it: one of "
         "the two files is corrupt, or they were copied at different times"
@@ -106,8 +111,8 @@ class HeldFiles:
     def __init__(self, folder: Path, *, salvages: bool) -> None:
         """Create an empty set of open files for the directory `folder`.
 
-        With `salvages`, a file that is missing or has the wrong size is recorded in `lost` instead
-        of causing an error.
+        If `salvages` is true, a file that is missing or has the wrong size causes no error, and is
+        recorded in the attribute `lost` instead.
         """
         self._folder, self._salvages = folder, salvages
         self._descriptors: dict[str, int] = {}
@@ -200,17 +205,17 @@ class BlobPins:
         return not self.moved_on()
 
     def moved_on(self) -> bool:
-        """Return whether Titan's set of files has changed since `pin`."""
+        """Return whether Titan has changed its set of blob files since `pin` opened them."""
         return self._has_titan_files() if self._manifest is None else self._manifest.moved_on()
 
-    def link_into(self, view_dir: Path) -> None:
-        """Link the blob files into a new titandb/ in `view_dir`, if the store uses Titan.
+    def link_into(self, snapshot_dir: Path) -> None:
+        """Link the blob files into a new titandb/ in `snapshot_dir`, if the store uses Titan.
 
         Raise OSError or SourceError on failure.
         """
         if self._manifest is not None:
-            (view_dir / FOLDER).mkdir()
-            self.held.link_into(view_dir / FOLDER)
+            (snapshot_dir / FOLDER).mkdir()
+            self.held.link_into(snapshot_dir / FOLDER)
 
     def _has_titan_files(self) -> bool:
         """Return whether titandb has a CURRENT file or any blob file."""

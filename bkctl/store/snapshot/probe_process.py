@@ -29,9 +29,13 @@ _MAX_VALUE = 1 << 20
 
 
 class StoreFacts(Struct, frozen=True):
-    """Basic metadata of a store snapshot; `ident` is the encoded StoreIdent record, if any.
+    """Basic metadata of a store snapshot.
 
-    `has_regions` is true if the store has at least one Region record.
+    - `families`: the names of the column families.
+    - `last_sequence`: RocksDB's sequence number of the newest record.
+    - `ident`: TiKV's encoded StoreIdent record (cluster and store ID), or None if there is
+      none.
+    - `has_regions`: whether the store has at least one Region record.
     """
 
     families: tuple[str, ...]
@@ -40,7 +44,7 @@ class StoreFacts(Struct, frozen=True):
     has_regions: bool
 
 
-class _View(Struct, frozen=True):
+class _SnapshotRequest(Struct, frozen=True):
     """The base class of requests to the subprocess that queries a store snapshot.
 
     `db_dir` is the snapshot directory. `source` is the store's path, which is shown in messages.
@@ -50,19 +54,19 @@ class _View(Struct, frozen=True):
     source: Path
 
 
-class _AskFacts(_View, frozen=True):
-    """A request for a snapshot's StoreFacts."""
+class _AskFacts(_SnapshotRequest, frozen=True):
+    """A request for a store snapshot's column families, last sequence number and identity."""
 
 
-class _AskRecords(_View, frozen=True):
-    """A request for the records of a column family in `[lower, upper)`, which must be small."""
+class _AskRecords(_SnapshotRequest, frozen=True):
+    """A request for the metadata records (at most 1 MiB each) in a key range of a column family."""
 
     family: str
     lower: bytes
     upper: bytes
 
 
-class _AskMissing(_View, frozen=True):
+class _AskMissing(_SnapshotRequest, frozen=True):
     """A request for those of `keys` that do not exist in a column family."""
 
     family: str
@@ -74,7 +78,7 @@ class Inspector:
 
     def __init__(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         """Start the subprocess, which loads RocksDB in the background; call `open` next."""
-        self._helper = Helper(_Answers, "inspector", is_cancelled)
+        self._helper = Helper(_RequestHandler, "inspector", is_cancelled)
         self._helper.start()
         self._db_dir = self._source = Path()
 
@@ -137,18 +141,18 @@ def _has_regions(database: Database) -> bool:
     return bool(database.scan("raft", REGION_STATE_PREFIX, REGION_STATE_END).take(1))
 
 
-class _Answers:
+class _RequestHandler:
     """Handles requests inside the subprocess, keeping the most recently queried snapshot open."""
 
     def __init__(self) -> None:
         from bkctl.store.db.open_database import open_database
 
         self._open = open_database
-        self._view: _View | None = None
+        self._snapshot: _SnapshotRequest | None = None
         self._database: Database | None = None
 
     def __call__(self, request: _AskFacts | _AskRecords | _AskMissing) -> Iterator[Any]:
-        database = self._opened(_View(request.db_dir, request.source))
+        database = self._opened(_SnapshotRequest(request.db_dir, request.source))
         if isinstance(request, _AskRecords):
             database.require(request.family)
             scan = database.scan(request.family, request.lower, request.upper)
@@ -167,18 +171,18 @@ class _Answers:
                 database.families, database.last_sequence, ident, _has_regions(database)
             )
 
-    def _opened(self, view: _View) -> Database:
-        if self._database is None or self._view != view:
+    def _opened(self, snapshot: _SnapshotRequest) -> Database:
+        if self._database is None or self._snapshot != snapshot:
             if self._database is not None:
                 self._database.close()
-            self._database, self._view = self._open(view.db_dir, view.source), view
+            self._database, self._snapshot = self._open(snapshot.db_dir, snapshot.source), snapshot
         return self._database
 
     def _check_size(self, family: str, key: bytes, value: bytes) -> None:
         if len(key) + len(value) > _MAX_VALUE:
-            assert self._view is not None
+            assert self._snapshot is not None
             raise CorruptionError(
-                f"{self._view.source}: the store's metadata is corrupt: a record of {len(value)} "
-                f"bytes under the key {key[:32].hex().upper()} of column family {family} is too "
-                "large to be a metadata record"
+                f"{self._snapshot.source}: the store's metadata is corrupt: a record of "
+                f"{len(value)} bytes under the key {key[:32].hex().upper()} of column family "
+                f"{family} is too large to be a metadata record"
             )

@@ -50,12 +50,15 @@ _ATTEMPTS = 200
 class StoreSnapshot:
     """A consistent, point-in-time set of a store's RocksDB files, kept in a private directory.
 
-    Use it as a context manager, and open `db_dir` read-only. If `has_wal` is true, the copied WAL
-    files must be replayed within `replaying` before worker processes start.
+    Use it as a context manager.
 
-    `state` lists the live files, and `manifest` is the store's MANIFEST, for messages.
-    `unknown_files` are SST files in the store that its MANIFEST never mentions. `is_live` is true
-    if another process had the store open.
+    - `db_dir`: the snapshot's RocksDB directory, to be opened read-only.
+    - `has_wal`: whether WAL files were copied. They must then be replayed, inside the context
+      manager `replaying`, before worker processes start.
+    - `state`: the parsed MANIFEST, which lists the live files.
+    - `manifest`: the path of the store's own MANIFEST, for messages.
+    - `unknown_files`: the SST files in the store that its MANIFEST never mentions.
+    - `is_live`: whether another process had the store open.
     """
 
     manifest: Path
@@ -68,12 +71,17 @@ class StoreSnapshot:
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """Snapshot the store into `work_dir` (by default the system's temporary directory).
+        """Take a consistent snapshot of a store's files, without changing the store.
 
-        With `point_in_time`, a truncated final MANIFEST record is ignored, as in RocksDB. Raise
-        SourceError if the store cannot be read, CorruptionError if files are missing, truncated or
-        corrupt, and StorageError if the snapshot cannot be written. With `salvages`, SST and blob
-        files that cannot be opened are recorded as `lost` and get no link.
+        - `layout`: the locations of the store's files.
+        - `work_dir`: where to create the snapshot; by default the system's temporary directory.
+        - `point_in_time`: whether to ignore a truncated final MANIFEST record, as RocksDB does, and
+          a corrupt tail of the WAL.
+        - `salvages`: whether to leave out SST and blob files that cannot be opened, and list them
+          in `lost` and `lost_blobs`, instead of failing.
+
+        Raise SourceError if the store cannot be read, CorruptionError if files are missing,
+        truncated or corrupt, and StorageError if the snapshot cannot be written.
         """
         self._layout, self._point_in_time = layout, point_in_time
         # The encryption keys of the files in `db_dir`.
@@ -115,7 +123,10 @@ class StoreSnapshot:
         return self._folder.path
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Write a file to the private directory and return its path; raise StorageError if full."""
+        """Write a temporary file into the snapshot's directory and return the file's path.
+
+        The file is deleted with the snapshot. Raise StorageError if there is no space.
+        """
         path = self.folder / name
         with temp_file_errors(path), path.open("wb") as out:
             out.writelines(content)
@@ -205,7 +216,7 @@ class StoreSnapshot:
 
     def _pin(self) -> ManifestState:
         for _ in range(_ATTEMPTS):
-            state = self._try_pin()
+            state = self._try_snapshot()
             if state is not None:
                 return state
         raise SourceError(
@@ -214,7 +225,7 @@ class StoreSnapshot:
             "checkpoint of it"
         )
 
-    def _try_pin(self) -> ManifestState | None:
+    def _try_snapshot(self) -> ManifestState | None:
         """Try to snapshot the store; return its state, or None if its files changed meanwhile."""
         # Titan's MANIFEST is read first and must stay unchanged: see `open_file_set`.
         if not self._blobs.pin():
@@ -255,10 +266,10 @@ class StoreSnapshot:
     def _open_files(self, state: ManifestState) -> None:
         count = len(state.live_files) + len(self.blob_files)
         allow_descriptors(count, self.source, "SST and blob files")
-        said = "the MANIFEST lists this file"
+        listed = "the MANIFEST lists this file"
         self._held.hold(
             {
-                file.name: (file.size, f"{said} ({file.size} bytes, column family {file.family})")
+                file.name: (file.size, f"{listed} ({file.size} bytes, column family {file.family})")
                 for file in state.live_files
             }
         )

@@ -20,9 +20,10 @@ FLUSH_BUFFER = 16 << 20
 def flush_logs(
     db_dir: Path, source: Path, is_cancelled: Callable[[], bool] = lambda: False
 ) -> None:
-    """Replay a store snapshot's WAL into new SST files in the snapshot; see LogFlusher.
+    """Replay the WAL of the store snapshot in `db_dir` into new SST files, using a subprocess.
 
-    Do nothing for an encrypted snapshot, which replays its WAL itself.
+    `source` is the store's path for messages. Do nothing for an encrypted snapshot, which replays
+    its WAL itself. Raise CorruptionError if replay fails, and StorageError if there is no space.
     """
     if is_encrypted_snapshot(db_dir):
         return
@@ -90,11 +91,11 @@ def _flush(db_dir: Path, source: Path) -> None:
     mark_blob_indexes(db_dir, source)
 
     def options() -> Options:
-        made = rocksdb_options()
-        made.set_disable_auto_compactions(True)
-        made.set_write_buffer_size(FLUSH_BUFFER)
-        made.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
-        return made
+        result = rocksdb_options()
+        result.set_disable_auto_compactions(True)
+        result.set_write_buffer_size(FLUSH_BUFFER)
+        result.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
+        return result
 
     try:
         names = Rdict.list_cf(str(db_dir))
@@ -104,10 +105,10 @@ def _flush(db_dir: Path, source: Path) -> None:
         db.close()
     except Exception as e:  # rocksdict raises nothing narrower
         text = " ".join(str(e).split())
-        if lack := shortage_in_message(text):
+        if shortage := shortage_in_message(text):
             raise StorageError(
                 f"{db_dir}: the write-ahead log cannot be replayed in this temporary directory: "
-                f"{lack} (--work-dir sets another directory)"
+                f"{shortage} (--work-dir sets another directory)"
             ) from None
         text = text.replace(str(db_dir), str(source))
         if "blob index" in text and not (db_dir / FOLDER).is_dir():

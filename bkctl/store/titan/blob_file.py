@@ -94,10 +94,10 @@ class BlobFile:
                 end, last = max(end, further), last + 1
             with located(self.name, start):
                 self._check_place(start, max(sizes[first:last]), end)
-                stretch = self._read(start, end - start)
+                chunk = self._read(start, end - start)
             for offset, size in zip(offsets[first:last], sizes[first:last], strict=True):
                 at = offset - start
-                record = stretch[at : at + size]
+                record = chunk[at : at + size]
                 if size < RECORD_HEADER_SIZE:
                     raise self.damage(
                         offset,
@@ -128,9 +128,10 @@ class BlobFile:
         return records
 
     def value(self, offset: int, record: bytes, key: bytes) -> bytes:
-        """Return the value in a `record` that `read` returned for `offset`.
+        """Decompress a raw Titan blob record and return the value that it holds for `key`.
 
-        Raise CorruptionError if the record is invalid or does not belong to `key`.
+        `offset` is the record's position in the blob file, for error messages. Raise
+        CorruptionError if the record is invalid or belongs to another key.
         """
         try:
             return self._value(record, key)
@@ -159,7 +160,9 @@ class BlobFile:
         return plain[pos:]
 
     def damage(self, offset: int, what: str) -> CorruptionError:
-        """Return a CorruptionError that names this file and `offset`."""
+        """Return a CorruptionError with this blob file's name, `offset` and the
+        description `what`.
+        """
         return CorruptionError(f"{self.name}: at offset {offset}: {what}")
 
     def _check_place(self, start: int, largest: int, end: int) -> None:

@@ -35,16 +35,19 @@ _Read = tuple[BlobFile, int, bytes]
 class Blobs:
     """Reads values from the Titan blob files in `folder`, opening each file when it is needed.
 
-    Error messages name the directory `shown` instead of `folder`.
+    `folder` is in a temporary snapshot, so error messages show `display_dir`, the corresponding
+    directory of the original store.
     """
 
     def __init__(
-        self, folder: Path, shown: Path, opened: Callable[[Path], FileReader] = FileReader
+        self, folder: Path, display_dir: Path, opened: Callable[[Path], FileReader] = FileReader
     ) -> None:
-        """Prepare to read the blob files in `folder`, using the function
-        `opened` to open each one.
+        """Prepare to read the Titan blob files in `folder`.
+
+        `display_dir` is the directory that error messages show. `opened` is the function that opens
+        a file, decrypting it if necessary.
         """
-        self._folder, self._shown = folder, shown
+        self._folder, self._display_dir = folder, display_dir
         self._open_file = opened
         self._open: OrderedDict[int, tuple[FileReader, BlobFile]] = OrderedDict()
         # The most recently observed compression ratio of blob records.
@@ -64,11 +67,14 @@ class Blobs:
     def resolve(
         self, keys: ByteStrings, stored: StoredValues, limit: int = _FETCH_BYTES
     ) -> ByteStrings:
-        """Return the values of `keys`, replacing each blob index in `stored` with the blob's data.
+        """Return the actual values of `keys`, reading those that Titan keeps in blob files.
 
-        The result is limited to about `limit` bytes, so it may cover only the first few keys, but
-        always at least one. Raise CorruptionError if a blob index does not point to a valid record
-        of its key, and StorageError on I/O errors.
+        `stored` holds the values as found in SST files, where some are blob indexes (references to
+        blob files). At most about `limit` bytes are returned, so there may be values for only the
+        first few keys, but always for at least one.
+
+        Raise CorruptionError if a blob index does not point to a valid record of its key, and
+        StorageError on I/O errors.
         """
         if stored.is_blob is None:
             return stored.strings
@@ -101,10 +107,10 @@ class Blobs:
         return joined.take(places)
 
     def _fetch(self, keys: ByteStrings, indexes: ByteStrings, room: list[int]) -> list[bytes]:
-        """Read values from Titan blob files, in the order of `indexes`, up to a size limit.
+        """Read the values of `keys` from Titan blob files, in order, up to a size limit.
 
-        `room[i]` is the limit on the total size of values 0 to `i`. The first value is always
-        returned.
+        `indexes` holds each key's encoded reference to a blob file. `room[i]` is the limit on the
+        total size of values 0 to `i`. The first value is always returned.
         """
         places = self._parse(keys, indexes)
         limit = int(max(room[0], 1) / self._growth)
@@ -145,7 +151,7 @@ class Blobs:
             return BlobIndexes.parse(indexes)
         except CorruptionError as e:
             raise CorruptionError(
-                f"{self._shown.parent}: {e}, at or after key {keys[0].hex().upper()}"
+                f"{self._display_dir.parent}: {e}, at or after key {keys[0].hex().upper()}"
             ) from None
 
     def _file(self, number: int, key: bytes) -> BlobFile:
@@ -162,10 +168,10 @@ class Blobs:
     def _opened(self, number: int, key: bytes) -> tuple[FileReader, BlobFile]:
         name = blob_name(number)
         if not (self._folder / name).exists():
-            raise CorruptionError(f"{self._shown / name}: {self._why_missing(key)}")
+            raise CorruptionError(f"{self._display_dir / name}: {self._why_missing(key)}")
         reader = self._open_file(self._folder / name)
         try:
-            return reader, BlobFile(reader, str(self._shown / name))
+            return reader, BlobFile(reader, str(self._display_dir / name))
         except BaseException:
             reader.close()
             raise

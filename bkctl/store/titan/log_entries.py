@@ -45,9 +45,12 @@ _BLOB_INDEXES = (16, 17)
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
-    """Return a copy of a WAL write batch in which each Titan blob index has its type byte set to 0.
+    """Return a copy of a WAL write batch that standard RocksDB can replay despite Titan's entries.
 
-    A blob index is a reference to a value in a blob file. Return None if the batch has none.
+    Standard RocksDB rejects Titan's blob indexes (references to values in blob files), but copies
+    them unchanged once their type byte is 0. This function sets that byte. Return None if the batch
+    has no blob index.
+
     Entries that cannot be parsed are left for RocksDB to report. Raise CorruptionError for a blob
     index of unknown type.
     """
