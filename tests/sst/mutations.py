@@ -1,8 +1,8 @@
-"""Changes SST files in ways that no checksum shows, as those of changed blocks are made anew.
+"""Mutate SST files and recompute the checksums, so that checksums do not reveal the change.
 
-What a mutation changes is one or more blocks of a kind: of those that describe others as often as
-of data, so that most of what a reader trusts in is changed sooner or later. Seeded: a number gives
-the same mutation of the same file at all times.
+A mutation changes one or more blocks of one type. Metadata blocks are chosen as often as data
+blocks, so that most fields that a reader trusts are eventually changed. The same seed and file
+always give the same mutation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Builds small SST files by hand, for forms that the library at hand does not write any more."""
+"""Build small SST files by hand, in formats that the installed RocksDB no longer writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Encrypts plain stores as TiKV would have them at rest, with no code of bkctl's but its protobuf.
+"""Encrypt test stores as TiKV's encryption at rest would, using only bkctl's protobuf code.
 
 data directory/
   file.dict key.dict   how, and with which keys

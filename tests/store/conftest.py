@@ -1,4 +1,4 @@
-"""Stores that several modules of tests encrypt, and memory of a test's own."""
+"""Fixtures for tests of encrypted stores: sample stores and a private in-memory directory."""
 
 from __future__ import annotations
 

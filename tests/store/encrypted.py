@@ -1,4 +1,4 @@
-"""What tests of encrypted stores share: stores to encrypt, and how they are read."""
+"""Shared helpers that create and read encrypted test stores."""
 
 from __future__ import annotations
 

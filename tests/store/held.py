@@ -1,4 +1,4 @@
-"""All that a store holds, as bkctl reads it."""
+"""Read the entire contents of a store through bkctl."""
 
 from __future__ import annotations
 

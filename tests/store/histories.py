@@ -1,4 +1,4 @@
-"""Random lives of a store: writes, flushes of single families, ingestions, kills and starts."""
+"""Generate random store histories: writes, per-CF flushes, ingestions, kills and restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores with several write-ahead logs, made by RocksDB, and what they hold after each write."""
+"""Create stores with several WAL files, and record their contents after each write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store as a source: untouched, whole with its logs, pinned while others change it."""
+"""Opening a store: it is not modified, its WAL is read, and concurrent changes are harmless."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_clean_store_is_read_and_left_as_it_was(tmp_path: Path) -> None:
     assert not folder.exists()
 
 
-def test_records_in_the_log_of_a_killed_store_count(killed_store: Path) -> None:
+def test_records_in_the_wal_of_a_killed_store_are_read(killed_store: Path) -> None:
     before = listing(killed_store)
     with Source(SourceOptions(killed_store)) as source:
         assert count(source) == 3000
@@ -102,14 +102,14 @@ def newest_log(store: Path) -> Path:
     return max(store.glob("*.log"), key=lambda path: path.stat().st_size)
 
 
-def test_a_log_cut_off_by_the_kill_is_no_damage(killed_store: Path) -> None:
+def test_a_wal_truncated_by_a_kill_is_not_corruption(killed_store: Path) -> None:
     log = newest_log(killed_store)
     os.truncate(log, log.stat().st_size - 5)
     with Source(SourceOptions(killed_store)) as source:
         assert count(source) in (2999, 3000)
 
 
-def test_damage_inside_the_log_is_refused_unless_asked_for(killed_store: Path) -> None:
+def test_wal_corruption_is_rejected_without_point_in_time_recovery(killed_store: Path) -> None:
     log = newest_log(killed_store)
     content = bytearray(log.read_bytes())
     content[len(content) // 2] ^= 0xFF
@@ -120,7 +120,7 @@ def test_damage_inside_the_log_is_refused_unless_asked_for(killed_store: Path) -
         assert 1000 <= count(source) < 3000
 
 
-def test_a_live_store_is_pinned_while_it_is_compacted(tmp_path: Path) -> None:
+def test_the_snapshot_of_a_running_store_survives_compaction(tmp_path: Path) -> None:
     store = tmp_path / "store"
     make_store(store)
     families = {name: Options(raw_mode=True) for name in ("lock", "write", "raft")}
@@ -147,7 +147,7 @@ def largest_sst(store: Path) -> Path:
     return max(store.glob("*.sst"), key=lambda path: path.stat().st_size)
 
 
-def test_a_damaged_block_is_an_error_that_names_the_file(tmp_path: Path) -> None:
+def test_a_corrupt_block_is_an_error_that_names_the_file(tmp_path: Path) -> None:
     store = make_store(tmp_path / "store")
     sst = largest_sst(store)
     damage(sst)
@@ -172,7 +172,7 @@ def test_a_missing_sst_is_an_error_that_names_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 10, 200])
-def test_a_manifest_cut_short_never_gives_a_thinner_store(tmp_path: Path, cut: int) -> None:
+def test_a_truncated_manifest_never_silently_loses_data(tmp_path: Path, cut: int) -> None:
     store = make_store(tmp_path / "store")
     manifest = manifest_of(store)
     os.truncate(manifest, manifest.stat().st_size - cut)
@@ -180,7 +180,9 @@ def test_a_manifest_cut_short_never_gives_a_thinner_store(tmp_path: Path, cut: i
         Source(SourceOptions(store))
 
 
-def test_leftovers_of_a_killed_run_are_removed_and_living_views_stay(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_process_are_removed_and_snapshots_in_use_stay(
+    tmp_path: Path,
+) -> None:
     store, work = make_store(tmp_path / "store"), tmp_path / "work"
     (work / "bkctl-view-dead0123" / "db").mkdir(parents=True)
     (work / "bkctl-view-dead0123" / "owner").touch()
@@ -193,7 +195,7 @@ def test_leftovers_of_a_killed_run_are_removed_and_living_views_stay(tmp_path: P
     assert list(work.iterdir()) == []
 
 
-def test_a_view_is_no_leftover_while_it_is_made(
+def test_a_snapshot_being_created_is_not_removed_as_a_leftover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, work = make_store(tmp_path / "store"), tmp_path / "work"
@@ -212,7 +214,7 @@ def test_a_view_is_no_leftover_while_it_is_made(
         assert count(source) == 300
 
 
-def test_a_missing_column_family_is_refused_by_name(tmp_path: Path) -> None:
+def test_a_missing_column_family_is_rejected_with_a_specific_error(tmp_path: Path) -> None:
     store = make_store(tmp_path / "store")
     with Source(SourceOptions(store)) as source, pytest.raises(SourceError, match="no-such"):
         source.require("write", "no-such")
@@ -272,7 +274,7 @@ def test_a_read_only_mount(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a small file system")
-def test_a_full_work_directory_is_no_damage_of_the_store(tmp_path: Path) -> None:
+def test_a_full_work_directory_is_not_reported_as_corruption(tmp_path: Path) -> None:
     store = make_store(tmp_path / "store")
     work = tmp_path / "work"
     work.mkdir()

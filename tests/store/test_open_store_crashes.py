@@ -1,4 +1,4 @@
-"""A store on which RocksDB crashes: what ends is a helper, and an error names the file."""
+"""A RocksDB crash on a corrupt store ends only a subprocess, and the error names the file."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def make_hostile(store: Path) -> Path:
     return path
 
 
-def test_opening_it_is_an_error_that_names_the_file(store: Path) -> None:
+def test_opening_the_store_is_an_error_that_names_the_file(store: Path) -> None:
     path = make_hostile(store)
     with pytest.raises(CorruptionError, match=rf"^{path}: .*RocksDB crashed .*SIGSEGV"):
         Source(SourceOptions(store))
 
 
 @pytest.mark.parametrize("command", ["ranges", "backup", "verify"])
-def test_commands_say_so_in_one_line(store: Path, tmp_path: Path, command: str) -> None:
+def test_commands_report_the_crash_in_one_line(store: Path, tmp_path: Path, command: str) -> None:
     repository = tmp_path / "repo"
     of_store = ("--db", store, "--region-map", "none", "--raw")
     to = ("--storage", repository, "--progress", "none")

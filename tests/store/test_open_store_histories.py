@@ -1,4 +1,4 @@
-"""Random lives of a store: what RocksDB opens whole is taken whole, and a lost log is missed."""
+"""Random store histories: valid stores are read completely, and a lost WAL file is detected."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def shown(path: Path) -> State | None:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_a_store_is_whole_whatever_it_went_through(tmp_path: Path, seed: int) -> None:
+def test_a_store_is_read_completely_after_any_history(tmp_path: Path, seed: int) -> None:
     made = live(tmp_path, random.Random(seed), is_tracked=seed % 3 > 0)
     assert shown(made.path) == made.states[-1]
     assert taken(made.path) == made.states[-1]
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_a_log_that_was_lost_is_missed(tmp_path: Path, seed: int) -> None:
+def test_a_lost_wal_file_is_detected(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     made = live(tmp_path, rng, is_tracked=seed % 3 > 0)
     logs = _needed(made)

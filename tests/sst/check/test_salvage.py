@@ -1,4 +1,4 @@
-"""What is read of damaged SST files, and whether what stands for lost blocks can be passed over."""
+"""Salvaging corrupt SST files: valid blocks are read, and placeholders replace the others."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def values_of(data: bytes) -> dict[bytes, bytes]:
         (6, ChecksumType.crc32c(), DBCompressionType.lz4(), 16384),
     ],
 )
-def test_all_but_damaged_blocks_is_read(
+def test_everything_except_the_corrupt_blocks_is_read(
     tmp_path: Path,
     version: int,
     checksum: ChecksumType,
@@ -90,7 +90,7 @@ def test_all_but_damaged_blocks_is_read(
         assert all(any(each.lower <= key <= each.upper for each in lost) for key in gone)
 
 
-def test_what_describes_the_data_cannot_be_done_without(tmp_path: Path) -> None:
+def test_corrupt_metadata_loses_the_entire_file(tmp_path: Path) -> None:
     sound = write_sst(tmp_path / "x.sst", RECORDS).read_bytes()
     index = SstReader(BytesReader(sound), "x.sst").index_handle
     damaged = sound[: index.offset + 3] + b"\xff" + sound[index.offset + 4 :]
@@ -100,7 +100,7 @@ def test_what_describes_the_data_cannot_be_done_without(tmp_path: Path) -> None:
         salvaged(sound[:-100])
 
 
-def test_a_disk_that_cannot_read_a_place_loses_that_place(tmp_path: Path) -> None:
+def test_an_io_error_loses_only_the_affected_blocks(tmp_path: Path) -> None:
     sound = write_sst(tmp_path / "x.sst", RECORDS).read_bytes()
     second = list(SstReader(BytesReader(sound), "x.sst").blocks())[1]
 
@@ -119,7 +119,7 @@ def test_a_disk_that_cannot_read_a_place_loses_that_place(tmp_path: Path) -> Non
     assert len(patched) == len(sound)
 
 
-def test_every_size_of_block_can_be_filled(tmp_path: Path) -> None:
+def test_a_placeholder_fits_every_block_size(tmp_path: Path) -> None:
     sound = write_sst(tmp_path / "x.sst", RECORDS).read_bytes()
     first = next(SstReader(BytesReader(sound), "x.sst").blocks())
     patch = Patch(BytesReader(sound), "x.sst")
@@ -148,7 +148,7 @@ def filters_of(data: bytes) -> list[BlockHandle]:
 
 
 @pytest.mark.parametrize("is_partitioned", [False, True])
-def test_a_damaged_filter_costs_no_key(tmp_path: Path, is_partitioned: bool) -> None:
+def test_a_corrupt_filter_costs_no_key(tmp_path: Path, is_partitioned: bool) -> None:
     path = tmp_path / "x.sst"
     tune = partial(filtered, is_partitioned=is_partitioned)
     data = bytearray(write_sst(path, RECORDS, tune=lambda table, options: tune(table)).read_bytes())

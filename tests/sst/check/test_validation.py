@@ -1,4 +1,4 @@
-"""What RocksDB would follow without a look is looked at: sound files pass, unsound ones do not."""
+"""Validation of the SST structures that RocksDB trusts: valid files pass, invalid ones fail."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def what_is_wrong(data: bytes, check: Callable[..., None] = validate_sst) -> str
     return str(caught.value).partition(": at offset ")[2].partition(": ")[2]
 
 
-def test_sound_files_of_all_kinds_pass(tmp_path: Path) -> None:
+def test_valid_files_of_all_kinds_pass(tmp_path: Path) -> None:
     for data in [*sound_files(tmp_path), TableBuilder(0).build(BLOCKS)]:
         for check in (validate_sst, check_ends, check_outline):
             check(BytesReader(data), "f.sst")
@@ -51,7 +51,7 @@ def test_the_files_of_a_real_backup_pass() -> None:
             validate_sst(reader, path.name)
 
 
-def test_the_files_of_a_store_pass_by_their_outlines() -> None:
+def test_the_files_of_a_store_pass_the_metadata_check() -> None:
     files = sorted((require_shared() / "stores" / "mvcc-long").glob("*.sst"))
     assert files
     for path in files:
@@ -59,7 +59,7 @@ def test_the_files_of_a_store_pass_by_their_outlines() -> None:
             check_outline(reader, path.name)
 
 
-def test_keys_too_long_for_columns_are_looked_at_one_by_one() -> None:
+def test_keys_too_long_for_batch_decoding_are_checked_one_by_one() -> None:
     keys = [bytes([97 + number]) * 6000 for number in range(3)]
     validate_sst(BytesReader(TableBuilder().build([[(internal(key), b"v") for key in keys]])), "f")
     out_of_order = [[(internal(key), b"v") for key in (keys[1], keys[0], keys[2])]]
@@ -79,7 +79,7 @@ def test_keys_too_long_for_columns_are_looked_at_one_by_one() -> None:
         ([[(internal(b"a", kind=0x11), b"")]], "a reference into a blob file"),
     ],
 )
-def test_records_that_no_backup_holds(blocks: list[Records], what: str) -> None:
+def test_records_not_allowed_in_a_backup_are_rejected(blocks: list[Records], what: str) -> None:
     assert what in what_is_wrong(TableBuilder().build(blocks))
 
 
@@ -131,7 +131,7 @@ FIRST = BlockHandle(0, 0)
 SECOND = BlockHandle(TableBuilder().add(encode_block(BLOCKS[0])).end, 0)
 
 
-def test_an_index_as_it_should_be() -> None:
+def test_a_valid_index_passes() -> None:
     validate_sst(BytesReader(with_index((b"b", FIRST), (b"d", SECOND))), "f.sst")
 
 
@@ -149,7 +149,7 @@ def test_an_index_as_it_should_be() -> None:
         ),
     ],
 )
-def test_an_index_that_misleads(
+def test_an_index_that_contradicts_the_data_is_rejected(
     entries: list[tuple[bytes, BlockHandle]], what: str, check: Callable[..., None]
 ) -> None:
     assert what in what_is_wrong(with_index(*entries), check)
@@ -164,7 +164,7 @@ def test_a_caller_can_stop_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_nothing_but_corruption_comes_of_mutated_files_and_memory_is_bounded(
+def test_mutated_files_raise_only_corruption_errors_in_bounded_memory(
     tmp_path: Path,
 ) -> None:
     files = sound_files(tmp_path)

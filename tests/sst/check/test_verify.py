@@ -136,7 +136,7 @@ def test_the_one_bit_that_cannot_be_found_is_between_formats_4_and_5() -> None:
     assert [bit for bit in bits if not verify(flipped(data, bit))] == [bits[0]]
 
 
-def test_damage_is_told_for_every_block_and_sound_blocks_are_still_given(tmp_path: Path) -> None:
+def test_every_corrupt_block_is_reported_and_valid_blocks_are_still_read(tmp_path: Path) -> None:
     content = records(4000)
     data = bytearray(write_sst(tmp_path / "a.sst", content).read_bytes())
     handles = list(SstReader(BytesReader(bytes(data)), "a").blocks())
@@ -157,7 +157,7 @@ def test_damage_is_told_for_every_block_and_sound_blocks_are_still_given(tmp_pat
     assert set(keys) < {key for key, _ in content}
 
 
-def test_data_is_still_checked_when_metaindex_or_properties_are_damaged(tmp_path: Path) -> None:
+def test_data_is_still_checked_when_metaindex_or_properties_are_corrupt(tmp_path: Path) -> None:
     data = write_sst(tmp_path / "a.sst", records(2000)).read_bytes()
     sst = SstReader(BytesReader(data), "a")
     first = next(sst.blocks())
@@ -174,7 +174,7 @@ def test_data_is_still_checked_when_metaindex_or_properties_are_damaged(tmp_path
         assert 1500 < count < 2000
 
 
-def test_other_partitions_are_checked_when_one_is_damaged(tmp_path: Path) -> None:
+def test_other_partitions_are_checked_when_one_is_corrupt(tmp_path: Path) -> None:
     path = write_sst(tmp_path / "a.sst", records(2000), block_size=512, tune=two_level)
     data = path.read_bytes()
     sst = SstReader(BytesReader(data), "a")
@@ -189,7 +189,7 @@ def test_other_partitions_are_checked_when_one_is_damaged(tmp_path: Path) -> Non
     assert seen == {handle.offset for handle in sst.blocks()} - lost
 
 
-def test_what_the_callback_finds_wrong_is_damage_of_its_block(tmp_path: Path) -> None:
+def test_a_callback_error_is_recorded_as_corruption_of_its_block(tmp_path: Path) -> None:
     data = write_sst(tmp_path / "a.sst", records(10)).read_bytes()
 
     def refuse(offset: int, keys: list[bytes], values: list[bytes]) -> None:
@@ -215,13 +215,13 @@ SOUND = [(internal(key), value) for key, value in records(10)]
         ([[(b"short", b"x")]], "too short"),
     ],
 )
-def test_records_that_make_no_backup_are_damage(
+def test_records_not_allowed_in_a_backup_are_corruption(
     blocks: list[list[tuple[bytes, bytes]]], what: str
 ) -> None:
     assert any(what in d.what for d in verify(TableBuilder().build(blocks)))
 
 
-def test_an_empty_block_is_damage() -> None:
+def test_an_empty_block_is_corruption() -> None:
     builder = TableBuilder()
     handle = builder.add(encode_block([]))
     index = [(internal(b"a"), varints(handle.offset, handle.size))]
@@ -229,7 +229,7 @@ def test_an_empty_block_is_damage() -> None:
     assert [d.what for d in damages] == ["the SST file is corrupt: the data block holds no records"]
 
 
-def test_a_wrong_first_key_in_the_index_is_damage() -> None:
+def test_a_wrong_first_key_in_the_index_is_corruption() -> None:
     builder = TableBuilder(index_type=3)
     handle = builder.add(encode_block(SOUND))
     value = varints(handle.offset, handle.size, len(SOUND[1][0])) + SOUND[1][0]
@@ -242,12 +242,12 @@ def test_a_wrong_first_key_in_the_index_is_damage() -> None:
 
 
 @pytest.mark.parametrize("name", ["num.entries", "num.data.blocks", "raw.key.size", "data.size"])
-def test_properties_that_do_not_count_what_is_there_are_damage(name: str) -> None:
+def test_properties_with_wrong_counts_are_corruption(name: str) -> None:
     changed = {f"rocksdb.{name}": encode_uvarint(7)}
     assert any(name in d.what for d in verify(TableBuilder().build([SOUND], changed)))
 
 
-def test_bytes_of_no_block_are_damage() -> None:
+def test_bytes_outside_any_block_are_corruption() -> None:
     builder = TableBuilder(out=b"12345")
     assert any("skips from offset 0" in d.what for d in verify(builder.build([SOUND])))
     builder = TableBuilder()
@@ -266,7 +266,7 @@ def test_bytes_of_no_block_are_damage() -> None:
     )
 
 
-def test_a_block_swapped_with_another_is_damage(tmp_path: Path) -> None:
+def test_a_block_swapped_with_another_is_corruption(tmp_path: Path) -> None:
     content = [(b"%04d" % n, b"v" * 50) for n in range(200)]
     for version in (2, 6):
         path = write_sst(tmp_path / f"{version}.sst", content, version=version, block_size=512)
@@ -291,7 +291,7 @@ def test_meta_blocks_are_checked() -> None:
     assert [d.offset for d in verify(flipped(data, 8 * place))] == [place]
 
 
-def test_an_unknown_order_of_keys_and_range_deletions_are_damage() -> None:
+def test_an_unknown_order_of_keys_and_range_deletions_are_corruption() -> None:
     comparator = {"rocksdb.comparator": b"other"}
     assert any(
         "comparator other" in d.what for d in verify(TableBuilder().build([SOUND], comparator))
@@ -308,7 +308,7 @@ def test_a_file_without_checksums_is_read_but_not_taken_for_one_with_them() -> N
     assert verify(flipped(data, 8 * (len(data) - 53)))
 
 
-def test_damage_without_end_is_cut_off() -> None:
+def test_the_number_of_reported_problems_is_limited() -> None:
     damages = DamageList("a")
     for offset in range(DamageList.LIMIT + 5):
         damages.add(offset, "bad")
@@ -331,7 +331,7 @@ def bomb() -> bytes:
 
 
 @pytest.mark.thorough
-def test_memory_stays_bounded_whatever_blocks_unfold_to() -> None:
+def test_memory_stays_bounded_however_far_blocks_expand() -> None:
     data = bomb()
     assert len(data) < 1 << 20
     tracemalloc.start()

@@ -42,7 +42,7 @@ def test_versions_of_one_key_share_parts_of_their_trailers(
 
 
 @pytest.mark.parametrize(("kind", "name"), [*blocks.KIND_NAMES.items(), (0x7E, "unknown kind")])
-def test_records_that_are_no_values_are_told_by_their_kind(kind: int, name: str) -> None:
+def test_records_other_than_values_are_reported_with_their_type(kind: int, name: str) -> None:
     block = encode_block([(internal(b"a"), b"1"), (internal(b"b", kind, 9), b"")])
     with pytest.raises(CorruptionError, match=name):
         data_entries(block)
@@ -51,7 +51,7 @@ def test_records_that_are_no_values_are_told_by_their_kind(kind: int, name: str)
     assert trailers == [1, 9 << 8 | kind]
 
 
-def test_a_hash_index_behind_the_restarts_is_passed_over() -> None:
+def test_a_hash_index_after_the_restart_points_is_skipped() -> None:
     plain = data_block([(b"a", b"1"), (b"b", b"2")])
     hashed = plain[:-4] + b"\x00\xff\xfe" + struct.pack("<HI", 3, 1 << 31 | 1)
     assert data_entries(hashed) == data_entries(plain)
@@ -111,7 +111,7 @@ def test_lengths_that_do_not_fit_are_corruption(entry: bytes) -> None:
         list(meta_entries(entry + varints(1, 0, 0) + ONE_RESTART))
 
 
-def test_keys_that_unfold_without_end_are_refused() -> None:
+def test_keys_that_expand_beyond_the_limit_are_rejected() -> None:
     key = internal(b"k" * 100_000)
     block = varints(0, len(key), 0) + key + varints(len(key), 0, 0) * 60_000 + ONE_RESTART
     tracemalloc.start()

@@ -13,7 +13,7 @@ def test_crc32c_is_stored_masked() -> None:
     assert stored_checksum(ChecksumType.CRC32C, b"123456789") == masked
 
 
-def test_xx_hashes_of_nothing_are_their_published_values() -> None:
+def test_xx_hashes_of_empty_input_match_the_published_values() -> None:
     assert stored_checksum(ChecksumType.XXHASH, b"") == 0x02CC5D05
     assert stored_checksum(ChecksumType.XXHASH64, b"") == 0x51D8E999  # of EF46DB3751D8E999
 
@@ -30,7 +30,7 @@ def test_no_checksum_is_zero() -> None:
 
 
 @pytest.mark.parametrize("checksum_type", list(ChecksumType))
-def test_a_view_gives_what_the_bytes_give(checksum_type: ChecksumType) -> None:
+def test_a_memoryview_has_the_same_checksum_as_its_bytes(checksum_type: ChecksumType) -> None:
     content = bytes(range(256))
     view = memoryview(content + b"more")[:-4]
     assert stored_checksum(checksum_type, view) == stored_checksum(checksum_type, content)

@@ -35,13 +35,13 @@ def compressed(codec: int, plain: bytes = PLAIN, declared: int | None = None) ->
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_payload_comes_back_plain(codec: int) -> None:
+def test_a_payload_is_decompressed(codec: int) -> None:
     assert Decompressor(2).decompress(codec, compressed(codec), LIMIT) == PLAIN
     assert Decompressor(2).decompress(codec, memoryview(compressed(codec)), LIMIT) == PLAIN
 
 
 @pytest.mark.parametrize("codec", [0, 2, 3, 4, 5])
-def test_old_formats_without_a_declared_size_come_back_plain(codec: int) -> None:
+def test_old_formats_without_a_declared_size_are_decompressed(codec: int) -> None:
     assert Decompressor(1).decompress(codec, pack(codec, PLAIN, 1), LIMIT) == PLAIN
 
 
@@ -62,7 +62,7 @@ def test_a_declared_size_over_the_limit_is_refused_before_memory_is_taken(
 
 
 @pytest.mark.parametrize("codec", [2, 3])
-def test_a_stream_of_unsaid_size_ends_at_the_limit(codec: int) -> None:
+def test_a_stream_without_a_declared_size_stops_at_the_limit(codec: int) -> None:
     bomb = pack(codec, bytes(LIMIT + 1), 1)
     with pytest.raises(CorruptionError, match="more than"):
         Decompressor(1).decompress(codec, bomb, LIMIT)
@@ -75,7 +75,7 @@ def test_a_zstd_frame_that_declares_more_than_its_block_is_refused() -> None:
         Decompressor(5).decompress(compression.ZSTD, varints(100) + frame, LIMIT)
 
 
-def test_a_zstd_frame_of_unsaid_size_is_read_within_the_declared_one() -> None:
+def test_a_zstd_frame_without_a_size_is_limited_to_the_blocks_declared_size() -> None:
     frame = zstandard.ZstdCompressor(write_content_size=False).compress(PLAIN)
     payload = varints(len(PLAIN)) + frame
     assert Decompressor(5).decompress(compression.ZSTD, payload, LIMIT) == PLAIN
@@ -84,12 +84,12 @@ def test_a_zstd_frame_of_unsaid_size_is_read_within_the_declared_one() -> None:
 
 
 @pytest.mark.parametrize("codec", [2, 3, 7])
-def test_bytes_behind_a_stream_are_corruption(codec: int) -> None:
+def test_bytes_after_a_stream_are_corruption(codec: int) -> None:
     with pytest.raises(CorruptionError):
         Decompressor(2).decompress(codec, compressed(codec) + b"more", LIMIT)
 
 
-def test_a_want_of_memory_is_no_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_out_of_memory_is_not_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> bytes:
         raise zstandard.ZstdError("decompression error: Allocation error : not enough memory")
 
@@ -98,7 +98,7 @@ def test_a_want_of_memory_is_no_corruption(monkeypatch: pytest.MonkeyPatch) -> N
         Decompressor(2).decompress(compression.ZSTD, compressed(compression.ZSTD), LIMIT)
 
 
-def test_xpress_and_unknown_codecs_are_refused_by_name() -> None:
+def test_xpress_and_unknown_codecs_are_rejected_with_a_specific_error() -> None:
     with pytest.raises(CorruptionError, match="xpress"):
         Decompressor(5).decompress(compression.XPRESS, b"", LIMIT)
     with pytest.raises(CorruptionError, match="0x2a"):
@@ -149,7 +149,7 @@ def test_bzip2_streams_are_those_of_the_standard_library() -> None:
 
 @pytest.mark.parametrize("codec", [compression.LZ4, compression.ZSTD])
 @pytest.mark.parametrize("size", [127, 128, (1 << 14) - 1, 1 << 14, (1 << 21) - 1, 1 << 21])
-def test_a_block_is_held_to_its_size_however_long_that_is_written(codec, size):
+def test_the_declared_size_is_enforced_for_any_varint_length(codec, size):
     def read(declared, limit):
         content = compressed(codec, bytes(size), declared) + bytes([codec]) + bytes(4)
         (plain,) = all_at_once([content], limit)
@@ -189,7 +189,7 @@ def by_itself(codec, payload):
 
 
 @pytest.mark.parametrize("codec", [compression.LZ4, compression.ZSTD, compression.SNAPPY])
-def test_blocks_are_read_together_as_each_is_by_itself(codec):
+def test_batch_decompression_matches_single_block_decompression(codec):
     rng = random.Random(codec)
     sound = compressed(codec, PLAIN, len(PLAIN))
     assert one_of_many(codec, sound) == PLAIN

@@ -1,4 +1,4 @@
-"""The fastest zstd is level 1 but where a quicker way comes to as little."""
+"""The default zstd compressor uses level 1, or a faster mode if that compresses as well."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def test_numbers_are_compressed_at_level_1():
     assert frames(blocks, None) == frames(blocks, 1) == [zstandard.compress(b, 1) for b in blocks]
 
 
-def test_random_bytes_go_the_quick_way_and_come_to_as_little():
+def test_random_bytes_use_the_fast_mode_with_no_loss_of_compression():
     blocks = hashes(Random(2), 200)
     fastest, usual = frames(blocks, None), frames(blocks, 1)
     assert sum(map(bytes.__ne__, fastest, usual)) > 100
     assert sum(map(len, fastest)) <= 1.02 * sum(map(len, usual))
 
 
-def test_the_quick_way_ends_with_the_first_block_of_other_data():
+def test_the_fast_mode_ends_at_the_first_block_of_different_data():
     random = Random(3)
     blocks = hashes(random, 20) + digits(random, 20)
     assert frames(blocks, None)[20:] == frames(blocks, 1)[20:]

@@ -37,7 +37,7 @@ def test_the_tail_is_fetched_once() -> None:
     assert source.reads == [(len(CONTENT) - CachedReader.TAIL, CachedReader.TAIL)]
 
 
-def test_a_tail_given_up_is_fetched_anew() -> None:
+def test_a_dropped_tail_is_fetched_again() -> None:
     source = BytesReader(CONTENT)
     cached = CachedReader(source)
     source.reads.clear()
@@ -47,7 +47,7 @@ def test_a_tail_given_up_is_fetched_anew() -> None:
     assert source.reads == [(start, 100)]
 
 
-def test_reading_on_fetches_a_stretch_at_a_time_and_no_further_than_told() -> None:
+def test_readahead_fetches_one_chunk_at_a_time_and_stops_at_the_limit() -> None:
     source = BytesReader(CONTENT)
     cached = CachedReader(source)
     source.reads.clear()
@@ -58,7 +58,7 @@ def test_reading_on_fetches_a_stretch_at_a_time_and_no_further_than_told() -> No
     assert cached.read(0, 10) == CONTENT[:10]
 
 
-def test_a_read_larger_than_a_stretch_is_one_fetch() -> None:
+def test_a_read_larger_than_the_readahead_is_one_fetch() -> None:
     source = BytesReader(CONTENT)
     cached = CachedReader(source)
     source.reads.clear()

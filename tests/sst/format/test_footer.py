@@ -90,7 +90,7 @@ def test_padding_and_overlong_varints_are_flaws_of_a_readable_footer() -> None:
         footer(varints(700, 50, 600, 95))[:-1] + b"\0",
     ],
 )
-def test_what_is_no_footer_is_corruption(tail: bytes) -> None:
+def test_an_invalid_footer_is_corruption(tail: bytes) -> None:
     with pytest.raises(CorruptionError):
         parse_footer(tail, 1000 if len(tail) == FOOTER_SIZE else len(tail))
 

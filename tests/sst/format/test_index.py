@@ -34,7 +34,9 @@ def keyed(handles: list[BlockHandle]) -> list[tuple[bytes, BlockHandle]]:
 
 
 @given(st.lists(st.integers(0, 1 << 40), max_size=40), st.integers(1, 16))
-def test_whole_and_delta_values_lead_to_the_same_blocks(sizes: list[int], interval: int) -> None:
+def test_full_and_delta_encoded_values_locate_the_same_blocks(
+    sizes: list[int], interval: int
+) -> None:
     handles = keyed(tiled(sizes))
     expected = [IndexEntry(key, handle) for key, handle in handles]
     whole = encode_block([(k, varints(h.offset, h.size)) for k, h in handles], interval)
@@ -72,12 +74,12 @@ def test_first_keys_are_read_but_not_in_an_upper_level() -> None:
         b"\xff" * 12,
     ],
 )
-def test_values_that_are_no_handle_are_corruption(value: bytes) -> None:
+def test_values_that_are_not_block_handles_are_corruption(value: bytes) -> None:
     with pytest.raises(CorruptionError):
         list(index_entries(encode_block([(b"k", value)]), PLAIN))
 
 
-def test_an_index_that_leads_back_is_corruption() -> None:
+def test_an_index_that_points_backwards_is_corruption() -> None:
     for second in (BlockHandle(0, 10), BlockHandle(14, 10)):
         block = encode_block([(b"a", varints(0, 10)), (b"b", varints(second.offset, second.size))])
         entries = index_entries(block, PLAIN)

@@ -26,7 +26,7 @@ def block(**changed: bytes) -> bytes:
     return encode_block(sorted((k.encode(), v) for k, v in content.items()), 1 << 20)
 
 
-def test_numbers_and_texts_are_typed_and_all_stay_at_hand() -> None:
+def test_numbers_and_texts_are_parsed_and_raw_values_are_kept() -> None:
     properties = parse_properties(block())
     assert properties.num_entries == 300
     assert properties.data_size == 1 << 40
@@ -54,13 +54,13 @@ def test_tikv_numbers_are_eight_bytes_big_endian() -> None:
     assert properties.user_u64("tikv.min_ts") is None
 
 
-def test_another_order_of_keys_shows() -> None:
+def test_a_non_bytewise_comparator_is_detected() -> None:
     properties = parse_properties(block(rocksdb_comparator=b"rocksdb.ReverseBytewiseComparator"))
     assert not properties.is_bytewise
 
 
 @pytest.mark.parametrize("value", [b"", b"\x80", b"\1\1", b"\xff" * 11])
-def test_a_count_that_is_no_number_is_corruption(value: bytes) -> None:
+def test_a_count_that_is_not_a_number_is_corruption(value: bytes) -> None:
     with pytest.raises(CorruptionError, match=r"rocksdb\.num\.entries is not a number"):
         parse_properties(block(rocksdb_num_entries=value))
 
@@ -72,7 +72,7 @@ def test_an_unknown_index_type_is_corruption() -> None:
         parse_properties(block(rocksdb_block_based_table_index_type=b"\0\0\0"))
 
 
-def test_the_global_sequence_number_can_be_taken_back() -> None:
+def test_the_global_sequence_number_can_be_reset() -> None:
     restored = parse_properties(without_global_seqno(block()))
     assert restored.global_seqno == 0
     assert restored.num_entries == 300

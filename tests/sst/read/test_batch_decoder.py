@@ -1,4 +1,4 @@
-"""Blocks read as columns hold what they hold when read one record at a time."""
+"""Decoding blocks in batches gives the same records as decoding them one at a time."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def by_columns(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.lists(st.tuples(records, st.integers(1, 20)), min_size=1, max_size=5))
-def test_columns_hold_what_the_blocks_hold(contents: list[tuple[list[Record], int]]) -> None:
+def test_a_batch_holds_the_records_of_its_blocks(contents: list[tuple[list[Record], int]]) -> None:
     blocks = [block_of(content, interval) for content, interval in contents]
     assert by_columns(blocks) == one_by_one(blocks)
     counts = row_counts(decode_blocks(PlainBlocks.of(blocks)), PlainBlocks.of(blocks))
@@ -94,7 +94,7 @@ ragged = st.lists(st.sampled_from([0, 1, 255]), max_size=3).map(lambda end: b"ke
     ),
     st.booleans(),
 )
-def test_what_keys_have_in_common(
+def test_common_key_prefixes_are_computed(
     contents: list[tuple[list[Record], int]], shares_less: bool
 ) -> None:
     blocks = [block_of(content, 1 if shares_less else step) for content, step in contents]
@@ -143,7 +143,7 @@ def test_garbage_is_refused_or_read_alike(blocks: list[bytes]) -> None:
         assert by_columns(blocks) == one_by_one(blocks)
 
 
-def test_a_hash_index_is_passed_over() -> None:
+def test_a_hash_index_is_skipped() -> None:
     plain = block_of([(b"a", 1, 1, b"1"), (b"b", 1, 1, b"2")], 16)
     hashed = plain[:-4] + b"\x00\xff\xfe" + struct.pack("<HI", 3, 1 << 31 | 1)
     assert by_columns([plain, hashed]) == one_by_one([plain, hashed])
@@ -159,17 +159,17 @@ def numbered_block(first: int, count: int) -> bytes:
     return block_of([(b"%08d" % (first + n), 1, 1, b"v") for n in range(count)], 2000)
 
 
-def test_a_run_may_be_long() -> None:
+def test_a_restart_interval_may_be_long() -> None:
     blocks = [numbered_block(0, 1024), numbered_block(1024, 1), numbered_block(1025, 130)]
     assert by_columns(blocks) == one_by_one(blocks)
 
 
-def test_a_run_that_is_too_long_is_refused() -> None:
+def test_a_restart_interval_that_is_too_long_is_rejected() -> None:
     with pytest.raises(CorruptionError, match="more than 1024 entries between restart points"):
         decode_blocks(PlainBlocks.of([numbered_block(0, 1025)]))
 
 
-def test_a_long_run_among_many_short_ones_is_refused() -> None:
+def test_a_long_restart_interval_among_many_short_ones_is_rejected() -> None:
     short = [numbered_block(1000 + n, 1) for n in range(300)]
     assert by_columns(short) == one_by_one(short)
     with pytest.raises(CorruptionError, match="differ too much in length"):
@@ -182,7 +182,7 @@ handles = st.lists(
 
 
 @given(handles, st.booleans(), st.integers(1, 3), st.booleans())
-def test_an_index_by_columns_is_the_index(
+def test_a_batch_decoded_index_matches_the_index(
     steps: list[tuple[int, int]], delta_values: bool, interval: int, is_user_key: bool
 ) -> None:
     entries, start = [], 0
@@ -217,7 +217,7 @@ def delta_index(entries: list[tuple[bytes, tuple[int, int]]]) -> bytes:
     return out + struct.pack(f"<{len(restarts) + 1}I", *restarts, len(restarts))
 
 
-def test_an_index_that_shares_or_leads_back_is_left_to_the_slow_way() -> None:
+def test_an_index_with_shared_prefixes_or_backward_offsets_uses_the_slow_path() -> None:
     backwards = delta_index([(b"a", (500, 10)), (b"b", (0, 10))])
     assert index_columns(backwards, delta_values=True) is None
     shared = varints(0, 1) + b"a" + varints(0, 10) + varints(1, 1) + b"b" + encode_zigzag(5)

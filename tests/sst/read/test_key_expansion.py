@@ -1,4 +1,4 @@
-"""Records chosen before their keys are unfolded are read as they are among all others."""
+"""Filtering records before key expansion gives the same records as decoding all of them."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def suffix_of(key: bytes) -> int:
 
 
 @given(contents, st.tuples(timestamps, timestamps))
-def test_wanted_records_are_what_they_are_among_all(
+def test_filtered_records_match_those_of_a_full_decode(
     drawn: list[tuple[list[Record], int]], ends: tuple[int, int]
 ) -> None:
     blocks = [block_of(content, interval) for content, interval in drawn]

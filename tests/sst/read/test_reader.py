@@ -129,7 +129,7 @@ def test_a_two_level_index_is_only_followed_where_it_is_needed(tmp_path: Path) -
     assert len(source.reads) <= 4
 
 
-def test_hash_indexes_are_passed_over(tmp_path: Path) -> None:
+def test_hash_indexes_are_skipped(tmp_path: Path) -> None:
     def tune(table: BlockBasedOptions, options: Options) -> None:
         table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
         table.set_data_block_hash_ratio(0.75)
@@ -191,7 +191,7 @@ def test_entries_begin_at_the_first_key_not_below_the_start(tmp_path: Path) -> N
         assert list(sst.entries(b"zz")) == []
 
 
-def test_blocks_lie_in_file_order_and_read_alone(tmp_path: Path) -> None:
+def test_blocks_are_in_file_order_and_can_be_read_individually(tmp_path: Path) -> None:
     path = write_sst(tmp_path / "a.sst", records(2000), compression=DBCompressionType.lz4())
     with FileReader(path) as reader:
         sst = SstReader(reader, "a")
@@ -219,7 +219,7 @@ def live_store(path: Path) -> Path:
     return next(path.glob("*.sst"))
 
 
-def test_what_is_no_value_is_refused_unless_kinds_are_asked_for(tmp_path: Path) -> None:
+def test_records_other_than_values_are_rejected_unless_types_are_requested(tmp_path: Path) -> None:
     with FileReader(live_store(tmp_path / "db")) as reader:
         sst = SstReader(reader, "live.sst")
         with pytest.raises(CorruptionError, match=r"live\.sst: at offset \d+: .*range deletions"):

@@ -1,4 +1,4 @@
-"""A file with another end: RocksDB, and bkctl's own proof, take it with the properties added."""
+"""Files with added table properties are accepted by RocksDB and by bkctl's validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Blocks made of columns are read back as the records they were made of."""
+"""Blocks encoded from record batches decode to the same records."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ LEVELS = [("zstd", None), ("zstd", 9), ("lz4", None), ("lz4", 9), ("snappy", Non
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("codec", "level"), LEVELS)
-def test_a_file_is_sound_and_rocksdb_takes_it_in(
+def test_a_file_is_valid_and_rocksdb_ingests_it(
     codec: str, level: int | None, tmp_path: Path
 ) -> None:
     records = ordered_records(20_000)
@@ -121,7 +121,7 @@ def test_a_file_is_sound_and_rocksdb_takes_it_in(
     db.close()
 
 
-def test_rocksdb_of_older_days_finds_the_file_sound(tmp_path: Path) -> None:
+def test_an_older_rocksdb_finds_the_file_valid(tmp_path: Path) -> None:
     sst_dump = require_tool("sst_dump")
     path = tmp_path / "a.sst"
     write(path, ordered_records(20_000), 5000, Compression("zstd"))
@@ -133,7 +133,7 @@ def test_rocksdb_of_older_days_finds_the_file_sound(tmp_path: Path) -> None:
 
 @settings(max_examples=20)
 @given(st.integers(1, 3000), st.integers(1, 4000))
-def test_the_steps_it_is_written_in_do_not_show(
+def test_the_batch_sizes_do_not_affect_the_result(
     tmp_path_factory: pytest.TempPathFactory, count: int, step: int
 ) -> None:
     path = tmp_path_factory.mktemp("sst") / "a.sst"

@@ -1,4 +1,4 @@
-"""A window of a file's keys, rewritten: exactly the records in it, with nothing else changed."""
+"""Copying a key range of an SST file keeps exactly the records in that range."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def read(path: Path | None) -> list[tuple[bytes, bytes]]:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.integers(0, 3100), st.integers(0, 3100), st.booleans())
-def test_the_records_of_the_window_and_no_others(first: int, last: int, between: bool) -> None:
+def test_only_the_records_in_the_key_range_are_copied(first: int, last: int, between: bool) -> None:
     lower, upper = b"z%05d" % min(first, last), b"z%05d" % max(first, last)
     if between:
         lower += b"\0"
@@ -68,7 +68,7 @@ def test_the_codec_and_the_format_stay(codec: str, tmp_path: Path) -> None:
         assert new.footer.format_version == 5
 
 
-def test_damage_names_the_file_and_leaves_nothing(tmp_path: Path) -> None:
+def test_corruption_names_the_file_and_leaves_no_output(tmp_path: Path) -> None:
     path = tmp_path / "f.sst"
     write(path, KEYS, "none")
     content = bytearray(path.read_bytes())

@@ -1,4 +1,4 @@
-"""New stores of finished files: what RocksDB's own tools of older days read, and what stays."""
+"""Creating a store from SST files: older RocksDB versions read it, and inputs are unchanged."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def test_an_older_rocksdb_reads_it(tmp_path: Path) -> None:
     assert len(scanned(tmp_path / "db", "write")) == len(KEYS)
 
 
-def test_the_families_are_tikvs_and_those_asked_for(tmp_path: Path) -> None:
+def test_the_store_has_tikvs_column_families_and_the_requested_ones(tmp_path: Path) -> None:
     make(tmp_path / "db", [sst(tmp_path / "a", KEYS, b"v")], 'an "odd"#one\\')
     assert set(Rdict.list_cf(str(tmp_path / "db"))) == {*TIKV_FAMILIES, 'an "odd"#one\\'}
     assert scanned(tmp_path / "db", "lock") == []
 
 
-def test_the_directory_holds_nothing_of_the_library(tmp_path: Path) -> None:
+def test_the_directory_has_no_rocksdict_files(tmp_path: Path) -> None:
     make(tmp_path / "db", [sst(tmp_path / "a", KEYS, b"v")])
     names = {path.name for path in (tmp_path / "db").iterdir()}
     assert not {"rocksdict-config.json", "LOG"} & names
@@ -96,14 +96,14 @@ def test_linked_files_stay_as_they_are_even_where_later_ones_overlap(tmp_path: P
     assert records[KEYS[8]] == b"8"
 
 
-def test_what_is_no_sst_file_is_corruption(tmp_path: Path) -> None:
+def test_ingesting_a_file_that_is_not_an_sst_file_is_corruption(tmp_path: Path) -> None:
     bad = tmp_path / "bad"
     bad.write_bytes(b"x" * 1000)
     with pytest.raises(CorruptionError, match="bad"):
         make(tmp_path / "db", [bad])
 
 
-def test_a_store_that_exists_is_not_taken(tmp_path: Path) -> None:
+def test_an_existing_store_is_not_overwritten(tmp_path: Path) -> None:
     make(tmp_path / "db", [])
     with pytest.raises(StorageError, match="db"):
         NewStore(tmp_path / "db")

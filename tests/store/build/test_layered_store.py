@@ -1,4 +1,4 @@
-"""Stores of layers: read as one, however many there are, and what is wrong is told by name."""
+"""Layers of SST files are read as one store, and errors show the files' original names."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def read(store: LayeredStore, family: str = "write") -> dict[bytes, bytes]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", some(1, 7, 8, 60, soak=(400,)))
-def test_layers_are_read_as_one_and_the_newest_counts(count: int, tmp_path: Path) -> None:
+def test_layers_are_read_as_one_and_the_newest_wins(count: int, tmp_path: Path) -> None:
     expected: dict[bytes, bytes] = {}
     layers = []
     for number in range(count):
@@ -44,7 +44,7 @@ def test_layers_are_read_as_one_and_the_newest_counts(count: int, tmp_path: Path
     assert read(store) == expected
 
 
-def test_each_file_goes_into_its_family(tmp_path: Path) -> None:
+def test_each_file_goes_into_its_column_family(tmp_path: Path) -> None:
     files = [
         layer_file(tmp_path / "w0", {KEYS[0]: b"0"}),
         layer_file(tmp_path / "d0", {KEYS[1]: b"1"}, "default"),
@@ -82,7 +82,7 @@ def test_a_file_with_keys_outside_its_bounds_is_named(tmp_path: Path) -> None:
         build_layers(tmp_path / "db", [files])
 
 
-def test_what_is_no_sst_file_is_named(tmp_path: Path) -> None:
+def test_an_invalid_sst_file_is_named_in_the_error(tmp_path: Path) -> None:
     bad = tmp_path / "bad"
     bad.write_bytes(b"x" * 1000)
     files = [
@@ -94,7 +94,7 @@ def test_what_is_no_sst_file_is_named(tmp_path: Path) -> None:
     assert str(tmp_path) not in str(raised.value)
 
 
-def test_a_damaged_block_met_by_a_scan_is_told_by_the_files_own_name(tmp_path: Path) -> None:
+def test_a_scan_reports_a_corrupt_block_with_the_original_file_name(tmp_path: Path) -> None:
     files = [
         layer_file(tmp_path / "good", dict.fromkeys(KEYS[:500], b"v" * 100)),
         layer_file(tmp_path / "bad", dict.fromkeys(KEYS[500:], b"w" * 200)),

@@ -1,4 +1,4 @@
-"""Finding a store, and refusing by name what plain RocksDB cannot read."""
+"""Locating a store's files, and rejecting unsupported directories with a specific error."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_data_directory_and_its_db_are_the_same_store(data_dir: Path) -> None:
     assert locate(data_dir).db_dir == locate(data_dir / "db").db_dir == data_dir / "db"
 
 
-def test_a_folder_beside_or_above_the_store_is_told_from_it(data_dir: Path) -> None:
+def test_a_sibling_or_parent_directory_gets_a_hint_to_the_store(data_dir: Path) -> None:
     (data_dir / "snap").mkdir()
     for path in (data_dir / "snap", data_dir.parent):
         with pytest.raises(SourceError, match=f"specify {data_dir}$"):
@@ -43,7 +43,9 @@ def test_a_folder_beside_or_above_the_store_is_told_from_it(data_dir: Path) -> N
         (lambda path: (path / "tablets").mkdir(parents=True), "partitioned store"),
     ],
 )
-def test_what_is_no_rocksdb_is_refused_by_name(tmp_path: Path, make, told: str) -> None:  # type: ignore[no-untyped-def]
+def test_a_path_that_is_not_a_rocksdb_is_rejected_with_the_reason(
+    tmp_path: Path, make, told: str
+) -> None:  # type: ignore[no-untyped-def]
     path = tmp_path / "given"
     make(path)
     with pytest.raises(SourceError, match=told) as caught:
@@ -51,7 +53,7 @@ def test_what_is_no_rocksdb_is_refused_by_name(tmp_path: Path, make, told: str) 
     assert str(path) in str(caught.value)
 
 
-def test_blob_files_are_no_obstacle(data_dir: Path) -> None:
+def test_a_store_with_blob_files_is_accepted(data_dir: Path) -> None:
     titan = data_dir / "db" / "titandb"
     titan.mkdir()
     (titan / "000007.blob").touch()
@@ -68,7 +70,7 @@ def test_encryption_at_rest_needs_its_key(data_dir: Path, given: str) -> None:
     assert layout.at_rest.encrypts
 
 
-def test_a_dictionary_that_names_no_encrypted_file_is_no_obstacle(data_dir: Path) -> None:
+def test_a_dictionary_without_encrypted_files_needs_no_key(data_dir: Path) -> None:
     plain = pb.FileInfo(method=pb.PLAINTEXT)
     for files in ({"/data/db/000012.sst": plain}, {}):
         for version in (1, 2):
@@ -83,7 +85,9 @@ def test_an_unreadable_dictionary_is_refused(data_dir: Path) -> None:
         locate(data_dir)
 
 
-def test_logs_elsewhere_are_told_by_encrypted_options(data_dir: Path, tmp_path: Path) -> None:
+def test_the_wal_directory_is_read_from_an_encrypted_options_file(
+    data_dir: Path, tmp_path: Path
+) -> None:
     (tmp_path / "wal").mkdir()
     for options in (data_dir / "db").glob("OPTIONS-*"):
         options.write_text(f"[DBOptions]\n  wal_dir={tmp_path}/wal\n")
@@ -91,7 +95,7 @@ def test_logs_elsewhere_are_told_by_encrypted_options(data_dir: Path, tmp_path: 
     assert locate(data_dir, master_key=store.key_file).configured_wal_dir == tmp_path / "wal"
 
 
-def test_logs_kept_elsewhere_have_to_be_there(data_dir: Path, tmp_path: Path) -> None:
+def test_a_configured_wal_directory_must_exist(data_dir: Path, tmp_path: Path) -> None:
     db_dir = data_dir / "db"
     for log in db_dir.glob("*.log"):
         log.unlink()

@@ -1,4 +1,4 @@
-"""What a view answers beside its scans."""
+"""Queries on a store snapshot other than scans."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_last_key_of_a_range(
         database.close()
 
 
-def test_damage_is_no_end_of_a_range(tmp_path: Path) -> None:
+def test_corruption_is_not_mistaken_for_the_end_of_a_range(tmp_path: Path) -> None:
     path = make(tmp_path / "db")
     table = max(path.glob("*.sst"), key=lambda path: path.stat().st_size)
     content = bytearray(table.read_bytes())

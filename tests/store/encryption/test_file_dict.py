@@ -1,4 +1,4 @@
-"""The dictionary of files: both forms, as TiKV writes, changes and recovers them."""
+"""Reading both versions of `file.dict`, as TiKV writes, updates and recovers them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_both_forms_list_the_files(path: Path, version: int) -> None:
+def test_both_versions_list_the_files(path: Path, version: int) -> None:
     path.write_bytes(file_dict({"/a/1": info(1), "/a/2": info(2, pb.PLAINTEXT)}, version))
     dictionary = opened(path)
     assert known(dictionary) == {"/a/1": 1, "/a/2": 2}
@@ -50,7 +50,7 @@ def test_both_forms_list_the_files(path: Path, version: int) -> None:
     assert dictionary.get("/a/3") is None
 
 
-def test_records_count_in_their_order(path: Path) -> None:
+def test_records_are_applied_in_order(path: Path) -> None:
     log = [
         record(INSERT, "/a/2", info(2)),
         record(REMOVE, "/a/1"),
@@ -74,7 +74,7 @@ def test_a_torn_tail_drops_the_last_record_and_no_other(path: Path) -> None:
         assert known(opened(path)) == {f"/a/{n}": n for n in range(1, 5)}
 
 
-def test_damage_before_the_tail_is_refused(path: Path) -> None:
+def test_corruption_before_the_last_record_is_rejected(path: Path) -> None:
     log = [record(INSERT, f"/a/{number}", info(number)) for number in range(1, 6)]
     whole = file_dict({"/a/0": info(9)}, 2, b"".join(log))
     inside = len(whole) - len(b"".join(log)) + 12
@@ -103,14 +103,16 @@ def test_damage_before_the_tail_is_refused(path: Path) -> None:
     ],
     ids=lambda told: told if isinstance(told, str) else "",
 )
-def test_what_is_no_dictionary_is_refused_by_name(path: Path, told: str, content: bytes) -> None:
+def test_an_invalid_dictionary_is_rejected_with_the_reason(
+    path: Path, told: str, content: bytes
+) -> None:
     path.write_bytes(content)
     with pytest.raises((CorruptionError, SourceError), match=told) as caught:
         opened(path)
     assert str(path) in str(caught.value)
 
 
-def test_a_running_tikv_appends_and_replaces(path: Path) -> None:
+def test_refresh_sees_appended_records_and_a_replaced_file(path: Path) -> None:
     path.write_bytes(file_dict({"/a/1": info(1)}, 2))
     dictionary = opened(path)
     grown = record(INSERT, "/a/2", info(2)) + record(INSERT, "/a/3", info(3))
@@ -151,7 +153,7 @@ def test_thousands_of_records_are_read_in_pieces(path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_every_flipped_or_cut_byte_is_refused_or_drops_a_tail(path: Path) -> None:
+def test_every_flipped_or_truncated_byte_is_refused_or_drops_a_tail(path: Path) -> None:
     rng = random.Random(11)
     log = [record(INSERT, f"/db/{number:06}.sst", info(number + 1)) for number in range(20)]
     whole = file_dict({"/db/CURRENT": info(99)}, 2, b"".join(log))

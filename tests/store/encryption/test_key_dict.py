@@ -1,4 +1,4 @@
-"""The data keys: had with the right master key only, and shown nowhere."""
+"""Data keys can be decrypted only with the right master key, and are never shown."""
 
 from __future__ import annotations
 
@@ -51,19 +51,19 @@ def another_key(store: EncryptedStore) -> Path:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_the_right_key_opens_them(tmp_path: Path, method: str) -> None:
+def test_the_right_master_key_decrypts_the_data_keys(tmp_path: Path, method: str) -> None:
     (tmp_path / "data").mkdir()
     store = EncryptedStore(tmp_path / "data", method)
     cipher = keys_of(store, store.key_file).cipher(KEY_ID, METHODS[method][0], "f")
     assert (cipher.method, cipher.key) == (method, store.data_key)
 
 
-def test_the_key_is_found_where_tikv_has_it(store: EncryptedStore) -> None:
+def test_the_master_key_is_found_through_tikvs_configuration(store: EncryptedStore) -> None:
     configure(store, in_file(store.key_file))
     assert keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f").key == store.data_key
 
 
-def test_the_previous_key_counts_after_a_change(store: EncryptedStore) -> None:
+def test_the_previous_master_key_is_tried_after_a_rotation(store: EncryptedStore) -> None:
     configure(store, in_file(another_key(store)), in_file(store.key_file))
     assert keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f").key == store.data_key
     # The one that is given is the only one.
@@ -73,12 +73,12 @@ def test_the_previous_key_counts_after_a_change(store: EncryptedStore) -> None:
         keys_of(store, another_key(store)).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 
-def test_no_key_is_needed_where_none_seals(store: EncryptedStore) -> None:
+def test_an_unencrypted_key_dictionary_needs_no_master_key(store: EncryptedStore) -> None:
     store.write_key_dict(None)
     assert keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f").key == store.data_key
 
 
-def test_wrong_and_missing_keys_are_told(store: EncryptedStore) -> None:
+def test_wrong_and_missing_master_keys_are_reported(store: EncryptedStore) -> None:
     with pytest.raises(SourceError, match=r"key\.dict: .*encrypted at rest.*--master-key FILE$"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, in_file(store.path / "gone.key"))
@@ -89,7 +89,7 @@ def test_wrong_and_missing_keys_are_told(store: EncryptedStore) -> None:
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 
-def test_a_key_in_a_kms_is_refused_by_name(store: EncryptedStore) -> None:
+def test_a_key_in_a_kms_is_rejected_with_a_specific_error(store: EncryptedStore) -> None:
     store.write_key_dict(store.master_key, kms_vendor=b"AWS", kms_ciphertext_key=b"x" * 40)
     with pytest.raises(SourceError, match=r"held in a KMS \(AWS\)"):
         keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f")
@@ -103,7 +103,7 @@ def test_a_key_in_a_kms_is_refused_by_name(store: EncryptedStore) -> None:
     [b"", b"security = 3", b"[security]\nencryption = []", b"[security.encryption.master-key]"],
     ids=range(4),
 )
-def test_a_configuration_that_says_nothing_is_no_obstacle(
+def test_a_configuration_without_relevant_settings_is_accepted(
     store: EncryptedStore, content: bytes
 ) -> None:
     (store.path / "last_tikv.toml").write_bytes(content)
@@ -113,7 +113,9 @@ def test_a_configuration_that_says_nothing_is_no_obstacle(
 
 
 @pytest.mark.parametrize("content", [b"\xff", b"]" * 9, b"a=" + b"[" * 9999], ids=range(3))
-def test_a_configuration_that_is_no_toml_is_told(store: EncryptedStore, content: bytes) -> None:
+def test_a_configuration_that_is_not_toml_is_reported(
+    store: EncryptedStore, content: bytes
+) -> None:
     (store.path / "last_tikv.toml").write_bytes(content)
     with pytest.raises(SourceError, match=r"last_tikv\.toml: .*not valid TOML.*--master-key"):
         keys_of(store, store.key_file)
@@ -130,7 +132,7 @@ def test_how_a_key_file_ends_does_not_matter(store: EncryptedStore, end: str) ->
     [b"", b"12" * 31, b"12" * 33, b"1" * 63, b"zz" * 32, b"\xff" * 64, b"1" * 9999],
     ids=range(7),
 )
-def test_what_is_no_key_file_is_told_without_its_content(
+def test_an_invalid_key_file_is_reported_without_its_content(
     store: EncryptedStore, content: bytes
 ) -> None:
     store.key_file.write_bytes(content)
@@ -141,7 +143,7 @@ def test_what_is_no_key_file_is_told_without_its_content(
     assert not content or content[:8].decode("latin-1") not in str(caught.value)
 
 
-def test_a_key_file_that_is_not_there_is_told(store: EncryptedStore) -> None:
+def test_a_missing_key_file_is_reported(store: EncryptedStore) -> None:
     with pytest.raises(SourceError, match=r"nowhere: the master key cannot be read \(No such"):
         keys_of(store, store.path / "nowhere").cipher(KEY_ID, pb.AES256_CTR, "f")
 
@@ -158,7 +160,7 @@ def test_a_key_that_others_may_read_draws_a_warning(
     assert all("other users can read or change" in line and "chmod o=" in line for line in told)
 
 
-def test_unknown_methods_and_keys_are_refused_by_name(store: EncryptedStore) -> None:
+def test_unknown_methods_and_keys_are_rejected_with_a_specific_error(store: EncryptedStore) -> None:
     keys = keys_of(store, store.key_file)
     with pytest.raises(SourceError, match=r"f\.sst: .*encryption method 9"):
         keys.cipher(KEY_ID, 9, "f.sst")  # type: ignore[arg-type]
@@ -173,7 +175,7 @@ def test_unknown_methods_and_keys_are_refused_by_name(store: EncryptedStore) -> 
         keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f.sst")
 
 
-def test_a_key_that_came_later_is_found(store: EncryptedStore) -> None:
+def test_a_data_key_added_after_opening_is_found(store: EncryptedStore) -> None:
     keys = keys_of(store, store.key_file)
     keys.cipher(KEY_ID, pb.AES256_CTR, "f")
     both = pb.KeyDictionary()
@@ -183,7 +185,7 @@ def test_a_key_that_came_later_is_found(store: EncryptedStore) -> None:
     assert keys.cipher(KEY_ID + 1, pb.AES256_CTR, "f").key == bytes(32)
 
 
-def test_a_cipher_that_this_machine_cannot_do_is_refused_by_name(
+def test_a_cipher_unavailable_on_this_machine_is_named_in_the_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     from cryptography.exceptions import UnsupportedAlgorithm
@@ -199,7 +201,7 @@ def test_a_cipher_that_this_machine_cannot_do_is_refused_by_name(
         cipher.at(bytes(16), 0)
 
 
-def test_no_flipped_or_cut_byte_gives_another_key(store: EncryptedStore) -> None:
+def test_no_flipped_or_truncated_byte_gives_another_key(store: EncryptedStore) -> None:
     path = store.path / "key.dict"
     whole = path.read_bytes()
     rng = random.Random(3)
@@ -220,7 +222,7 @@ def test_no_flipped_or_cut_byte_gives_another_key(store: EncryptedStore) -> None
             assert store.master_key.hex() not in told
 
 
-def test_keys_are_in_no_representation(store: EncryptedStore) -> None:
+def test_keys_never_appear_in_a_repr(store: EncryptedStore) -> None:
     from bkctl.store.encryption.decrypted import FileKey
     from bkctl.store.encryption.master_key import read_master_key
 

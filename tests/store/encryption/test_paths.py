@@ -1,4 +1,4 @@
-"""Files are found in the dictionary wherever the data directory is now, or told to be ambiguous."""
+"""Files are matched to `file.dict` entries after a move, or reported as ambiguous."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def finder(data_dir: Path, told: str = "") -> PathFinder:
     return PathFinder(data_dir, data_dir / "db", told)
 
 
-def test_a_moved_directory_is_found_by_what_is_in_it(data_dir: Path) -> None:
+def test_a_moved_directory_is_matched_by_relative_paths(data_dir: Path) -> None:
     paths = finder(data_dir)
     assert found(paths, data_dir / "db" / "000012.sst", NAMES) == [NAMES[0]]
     assert found(paths, data_dir / "raft-engine" / "1.raftlog", NAMES) == [NAMES[2]]
@@ -36,7 +36,7 @@ def test_a_moved_directory_is_found_by_what_is_in_it(data_dir: Path) -> None:
     assert found(paths, data_dir / "db" / "000013.sst", NAMES) == []
 
 
-def test_files_below_the_rocksdb_are_of_the_same_directory(data_dir: Path) -> None:
+def test_files_in_rocksdb_subdirectories_use_the_same_data_directory(data_dir: Path) -> None:
     names = [*NAMES, f"{SEEN}/db/titandb/000007.blob", "/other/x/titandb/000007.blob"]
     assert found(finder(data_dir), data_dir / "db/titandb/000007.blob", names) == [names[3]]
 
@@ -52,12 +52,12 @@ def test_paths_may_be_relative_to_the_data_directory(data_dir: Path) -> None:
         assert found(paths, data_dir / name, dotted) == [name]
 
 
-def test_the_very_same_path_comes_first(data_dir: Path) -> None:
+def test_an_identical_path_is_preferred(data_dir: Path) -> None:
     here = f"{data_dir}/db/000012.sst"
     assert found(finder(data_dir), data_dir / "db" / "000012.sst", [*NAMES, here])[0] == here
 
 
-def test_a_link_to_the_directory_is_the_directory(data_dir: Path, tmp_path: Path) -> None:
+def test_a_symlink_to_the_directory_is_resolved(data_dir: Path, tmp_path: Path) -> None:
     here = [f"{data_dir}/db/000012.sst", f"{data_dir}/db/000013.sst"]
     link = tmp_path / "link"
     link.symlink_to(data_dir)
@@ -73,18 +73,18 @@ def test_several_data_directories_are_ambiguous_unless_tikv_says_which(data_dir:
     assert found(finder(data_dir, SEEN), path, names) == [NAMES[0]]
 
 
-def test_folders_may_have_lain_on_disks_of_their_own(data_dir: Path) -> None:
+def test_subdirectories_may_have_been_on_separate_disks(data_dir: Path) -> None:
     names = ["/disk2/db/000012.sst", "/disk3/raft-engine/1.raftlog"]
     assert found(finder(data_dir), data_dir / "db" / "000012.sst", names) == names[:1]
     assert found(finder(data_dir), data_dir / "raft-engine" / "1.raftlog", names) == names[1:]
 
 
-def test_dictionaries_beside_the_rocksdb_files(tmp_path: Path) -> None:
+def test_dictionaries_may_be_in_the_rocksdb_directory(tmp_path: Path) -> None:
     paths = PathFinder(tmp_path, tmp_path, "")
     assert found(paths, tmp_path / "000012.sst", NAMES) == [NAMES[0]]
 
 
-def test_logs_elsewhere_are_found_by_name(data_dir: Path, tmp_path: Path) -> None:
+def test_wal_files_in_another_directory_are_found_by_name(data_dir: Path, tmp_path: Path) -> None:
     wal = tmp_path / "wal"
     names = [*NAMES, "/fast/wal/000004.log"]
     assert found(finder(data_dir), wal / "000004.log", names) == names[3:]

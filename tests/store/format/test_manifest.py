@@ -1,4 +1,4 @@
-"""The MANIFEST reader: agrees with RocksDB's own, and finds every damage."""
+"""The MANIFEST reader agrees with RocksDB and detects all corruption."""
 
 from __future__ import annotations
 
@@ -108,12 +108,12 @@ def test_every_flipped_byte_is_found(manifest: Path) -> None:
         assert manifest.name in str(caught.value)
 
 
-def test_space_set_aside_behind_the_last_record_is_no_damage(manifest: Path) -> None:
+def test_preallocated_space_after_the_last_record_is_not_corruption(manifest: Path) -> None:
     content = manifest.read_bytes()
     assert read_manifest(content + bytes(5000), manifest) == read_manifest(content, manifest)
 
 
-def test_damage_between_zeros_is_found(manifest: Path) -> None:
+def test_corruption_between_zeros_is_found(manifest: Path) -> None:
     content = manifest.read_bytes()
     for zeros in (100, BLOCK_SIZE, 3 * BLOCK_SIZE):
         with pytest.raises(CorruptionError, match="checksum mismatch"):

@@ -1,4 +1,4 @@
-"""What a MANIFEST tells of files that came or went by themselves, on databases of RocksDB's own."""
+"""Detecting ingested and dropped SST files from the MANIFEST of real RocksDB databases."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def span(first: bytes, last: bytes, minute: float) -> Span:
     return versioned_key(first, at(minute)), versioned_key(last, at(minute))
 
 
-def test_what_is_written_flushed_and_compacted_is_no_move(nights: Nights) -> None:
+def test_writes_flushes_and_compactions_are_not_reported(nights: Nights) -> None:
     then = pinned(nights.store.path)
     assert moves(nights.store.path, then) == []
     nights.put(b"m", 3)
@@ -55,7 +55,7 @@ def test_what_is_written_flushed_and_compacted_is_no_move(nights: Nights) -> Non
     assert moves(nights.store.path, then) == []
 
 
-def test_a_file_that_was_ingested_is(nights: Nights) -> None:
+def test_an_ingested_file_is_reported(nights: Nights) -> None:
     then = pinned(nights.store.path)
     nights.ingest(1.5, b"imported", [b"d", b"e"])
     assert moves(nights.store.path, then) == [span(b"d", b"e", 1.5)]
@@ -64,7 +64,7 @@ def test_a_file_that_was_ingested_is(nights: Nights) -> None:
     assert moves(nights.store.path, pinned(nights.store.path)) == []
 
 
-def test_files_that_go_without_a_successor_are(nights: Nights) -> None:
+def test_files_dropped_without_replacement_are_reported(nights: Nights) -> None:
     """As those in a range that is dropped at once."""
     nights.store.compact()
     then = pinned(nights.store.path)
@@ -76,13 +76,13 @@ def test_files_that_go_without_a_successor_are(nights: Nights) -> None:
     assert max(last for _, last in found) >= versioned_key(b"x", at(1))
 
 
-def test_a_store_that_was_started_again_tells_nothing(nights: Nights) -> None:
+def test_changes_are_unknown_after_a_restart(nights: Nights) -> None:
     then = pinned(nights.store.path)
     nights.restart()
     assert moves(nights.store.path, then) is None
 
 
-def test_a_store_that_was_put_back_to_an_older_copy_tells_nothing(nights: Nights) -> None:
+def test_changes_are_unknown_after_reverting_to_an_older_copy(nights: Nights) -> None:
     """Started again, it writes a MANIFEST of the same name, with other edits."""
     path = nights.store.path
     nights.store.close()
@@ -115,7 +115,7 @@ STEPS: dict[str, Callable[[Nights, int], None]] = {
 @pytest.mark.thorough
 @settings(max_examples=rounds(3, 100), suppress_health_check=list(HealthCheck))
 @given(st.lists(st.sampled_from(sorted(STEPS)), max_size=8), st.integers(0, 8))
-def test_only_what_was_ingested_since_is_told(
+def test_only_files_ingested_since_the_earlier_state_are_reported(
     tmp_path_factory: pytest.TempPathFactory, steps: list[str], pin_at: int
 ) -> None:
     nights = Nights(tmp_path_factory.mktemp("lineage"))
@@ -132,7 +132,7 @@ def test_only_what_was_ingested_since_is_told(
     nights.store.close()
 
 
-def test_a_report_keeps_it(nights: Nights) -> None:
+def test_the_state_survives_a_round_trip_through_a_report(nights: Nights) -> None:
     lineage = StoreLineage(1, pinned(nights.store.path))
     report = Report("b", "ok", "txn", 0, 10, 1, lineages=(lineage,))
     assert Report.from_json(report.to_json(), "b").lineages == (lineage,)

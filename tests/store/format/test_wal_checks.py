@@ -1,4 +1,4 @@
-"""Write-ahead logs: only a newest log's end may be missing; anything else is refused by name."""
+"""WAL validation: only the end of the newest file may be missing; other gaps are errors."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ def made(tmp_path: Path) -> LoggedStore:
     return made
 
 
-def test_all_logs_of_a_killed_store_count(made: LoggedStore) -> None:
+def test_all_wal_files_of_a_killed_store_are_replayed(made: LoggedStore) -> None:
     assert held(made.path) == made.states[-1]
 
 
-def test_a_log_cut_before_a_newer_one_is_refused(made: LoggedStore) -> None:
+def test_a_truncated_wal_file_before_a_newer_one_is_rejected(made: LoggedStore) -> None:
     log = made.logs[1]
     os.truncate(log, log.stat().st_size - 3)
     with pytest.raises(CorruptionError, match=f"{log.name}.*newer logs follow"):
         held(made.path)
 
 
-def test_a_log_cut_between_two_records_is_refused(made: LoggedStore) -> None:
+def test_a_wal_file_truncated_between_two_records_is_rejected(made: LoggedStore) -> None:
     log = made.logs[0]
     size = log.stat().st_size
     while read_wal(log, 4).trouble or log.stat().st_size == size:
@@ -60,7 +60,9 @@ def test_a_missing_log_is_refused(made: LoggedStore, number: int) -> None:
         assert "point-in-time" not in str(caught.value)
 
 
-def test_a_store_without_any_log_is_refused_unless_told_so(made: LoggedStore) -> None:
+def test_a_store_without_a_wal_is_rejected_unless_the_wal_directory_is_given(
+    made: LoggedStore,
+) -> None:
     for log in made.logs:
         log.unlink()
     with pytest.raises(CorruptionError, match=r"no write-ahead log found.*--wal-dir"):
@@ -77,7 +79,7 @@ def test_the_end_of_the_newest_log_may_be_torn(made: LoggedStore) -> None:
         assert held(made.path) in made.states[made.begins[log.name] :]
 
 
-def test_a_damaged_length_near_the_end_of_the_newest_log_is_damage(tmp_path: Path) -> None:
+def test_a_wrong_length_near_the_end_of_the_newest_wal_file_is_corruption(tmp_path: Path) -> None:
     store = make_logged_store(tmp_path / "store", random.Random(1), 10)
     log = store.logs[-1]
     content = bytearray(log.read_bytes())
@@ -90,7 +92,7 @@ def test_a_damaged_length_near_the_end_of_the_newest_log_is_damage(tmp_path: Pat
         held(store.path)
 
 
-def test_zeros_set_aside_behind_the_last_record_are_no_damage(made: LoggedStore) -> None:
+def test_preallocated_zeros_after_the_last_record_are_not_corruption(made: LoggedStore) -> None:
     with made.logs[-1].open("ab") as log:
         log.write(bytes(100_000))
     assert held(made.path) == made.states[-1]
@@ -116,7 +118,7 @@ def test_compressed_logs_are_checked_too(tmp_path: Path) -> None:
     db.close()
 
 
-def test_logs_that_are_tracked_must_be_there_at_their_synced_size(tmp_path: Path) -> None:
+def test_tracked_wal_files_must_exist_with_their_synced_size(tmp_path: Path) -> None:
     path = _tracked_store(tmp_path)
     logs = sorted(path.glob("*.log"))
     assert len(held(path)) == 3001
@@ -155,7 +157,7 @@ def _tracked_store(tmp_path: Path) -> Path:
     return path
 
 
-def test_numbers_that_ingested_files_took_are_no_hole(tmp_path: Path) -> None:
+def test_sequence_numbers_used_by_ingestion_are_not_a_gap(tmp_path: Path) -> None:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     db = Rdict(str(tmp_path / "open"), options, access_type=AccessType.read_write())
@@ -179,7 +181,7 @@ def test_numbers_that_ingested_files_took_are_no_hole(tmp_path: Path) -> None:
         database.close()
 
 
-def test_the_folder_that_options_name_for_logs_is_used(tmp_path: Path) -> None:
+def test_the_wal_directory_in_the_options_file_is_used(tmp_path: Path) -> None:
     made = make_logged_store(tmp_path / "db", random.Random(3), 40)
     elsewhere = tmp_path / "elsewhere" / "db"
     elsewhere.mkdir(parents=True)
@@ -202,7 +204,7 @@ def test_the_folder_that_options_name_for_logs_is_used(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_no_change_of_logs_gives_a_state_that_never_was(tmp_path: Path, seed: int) -> None:
+def test_no_change_to_the_wal_yields_a_state_that_never_existed(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     made = make_logged_store(tmp_path / "store", rng, rng.randint(20, 100), recycle=seed % 4 == 3)
     change = rng.choice((_cut, _remove, _flip, _cut_at_end, _garble_tail))

@@ -1,7 +1,4 @@
-"""What the logs of a store look like that was started again, or took files: no damage.
-
-And what is damage though other things happened since.
-"""
+"""WAL validation accepts the effects of restarts and ingestion, but still finds corruption."""
 
 from __future__ import annotations
 
@@ -70,7 +67,7 @@ def pairs(family: str, *keys: bytes) -> State:
     return {(family, key): key for key in keys}
 
 
-def test_a_store_that_was_started_again_is_whole(tmp_path: Path) -> None:
+def test_a_restarted_store_is_valid(tmp_path: Path) -> None:
     path = tmp_path / "store"
     db = opened(path)
     for family in ("default", "write", "raft"):
@@ -85,7 +82,7 @@ def test_a_store_that_was_started_again_is_whole(tmp_path: Path) -> None:
     assert held(killed(db, path)) == expected
 
 
-def test_numbers_of_ingested_files_that_a_new_manifest_does_not_tell_are_no_hole(
+def test_ingestions_missing_from_a_new_manifest_are_not_a_gap(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "store"
@@ -107,7 +104,7 @@ def test_numbers_of_ingested_files_that_a_new_manifest_does_not_tell_are_no_hole
     assert held(path) == expected | pairs("default", b"za", b"zb")
 
 
-def test_numbers_that_go_back_are_no_damage(tmp_path: Path) -> None:
+def test_decreasing_sequence_numbers_are_not_corruption(tmp_path: Path) -> None:
     path = tmp_path / "store"
     db = opened(path)
     put(db, "raft", b"holds all logs back")
@@ -127,7 +124,7 @@ def test_numbers_that_go_back_are_no_damage(tmp_path: Path) -> None:
     assert held(path) == expected | pairs("write", *(b"z%d" % number for number in range(6)))
 
 
-def test_a_number_that_no_write_can_have_is_damage(tmp_path: Path) -> None:
+def test_an_impossible_sequence_number_is_corruption(tmp_path: Path) -> None:
     path = tmp_path / "store"
     db = opened(path)
     put(db, "default", b"za")
@@ -139,7 +136,7 @@ def test_a_number_that_no_write_can_have_is_damage(tmp_path: Path) -> None:
         held(path)
 
 
-def test_the_oldest_log_is_missed_though_another_family_was_flushed(tmp_path: Path) -> None:
+def test_a_missing_oldest_wal_file_is_detected_after_another_cf_was_flushed(tmp_path: Path) -> None:
     path = tmp_path / "store"
     db = opened(path)
     put(db, "raft", b"za", b"zb")
@@ -158,7 +155,7 @@ def test_the_oldest_log_is_missed_though_another_family_was_flushed(tmp_path: Pa
         held(path)
 
 
-def test_a_start_that_was_killed_leaves_a_log_that_goes_on_where_another_is_torn(
+def test_a_killed_startup_leaves_a_wal_file_that_continues_a_torn_one(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "store"
@@ -177,7 +174,7 @@ def test_a_start_that_was_killed_leaves_a_log_that_goes_on_where_another_is_torn
     assert held(path, point_in_time=True) == pairs("default", b"za", b"zb")
 
 
-def test_older_rocksdbs_let_logs_go_that_an_idle_family_names(tmp_path: Path) -> None:
+def test_older_rocksdb_may_delete_wal_files_that_an_idle_cf_names(tmp_path: Path) -> None:
     path = tmp_path / "store"
     db = opened(path)
     for _ in range(3):

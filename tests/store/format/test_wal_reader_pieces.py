@@ -1,4 +1,4 @@
-"""Logs are cut into pieces that RocksDB replays one by one, as it would the whole of them."""
+"""Replaying the WAL in chunks gives the same result as replaying all of it at once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def put(sequence: int, family: int, key: bytes, value: bytes) -> bytes:
     return head + kind + bytes([len(key)]) + key + bytes([len(value)]) + value
 
 
-def test_pieces_hold_all_in_order_and_are_of_bounded_size() -> None:
+def test_chunks_hold_all_batches_in_order_and_are_of_bounded_size() -> None:
     logs = [(number, [b"%d-%d" % (number, i) * 5 for i in range(number)]) for number in range(3, 9)]
     pieces = list(log_pieces(logs, 60))
     assert len(pieces) > 5
@@ -41,7 +41,7 @@ def test_pieces_hold_all_in_order_and_are_of_bounded_size() -> None:
     assert found == [(number, each) for number, of_log in logs for each in of_log]
 
 
-def test_no_more_of_the_logs_is_read_than_a_piece_takes() -> None:
+def test_the_wal_is_read_only_as_far_as_one_chunk_needs() -> None:
     taken = 0
 
     def batches() -> Iterator[bytes]:
@@ -55,7 +55,9 @@ def test_no_more_of_the_logs_is_read_than_a_piece_takes() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 1 << 20])
-def test_what_a_family_has_in_files_is_not_replayed(tmp_path: Path, size: int) -> None:
+def test_writes_that_a_column_family_has_flushed_are_not_replayed(
+    tmp_path: Path, size: int
+) -> None:
     """The family `write` has in files what logs before number 5 hold of it."""
     logs = [(4, [put(11, 0, b"a", b"1"), put(12, 6, b"b", b"2")]), (5, [put(13, 6, b"c", b"3")])]
     found = []

@@ -1,4 +1,4 @@
-"""Reading SST files as columns shows what RocksDB's iterator shows, whatever made the files."""
+"""Batch scans of SST files return the same records as RocksDB's iterator."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def chunk_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.thorough
 @settings(max_examples=rounds(15, soak=300), suppress_health_check=list(HealthCheck))
 @given(st.lists(steps, min_size=1, max_size=9), st.sampled_from([2, 4, 5, 6]), keys, keys)
-def test_columns_show_what_rocksdb_shows(
+def test_batch_scans_return_the_same_records_as_rocksdb(
     chunk_size: int, changes: list[tuple[str, object]], version: int, low: bytes, high: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as folder:
@@ -143,7 +143,7 @@ def test_columns_show_what_rocksdb_shows(
         opened(store.path, check)
 
 
-def test_versions_kept_for_a_snapshot_are_passed_over(chunk_size: int, tmp_path: Path) -> None:
+def test_versions_kept_for_a_snapshot_are_skipped(chunk_size: int, tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     snapshots = []
     for round_ in range(30):
@@ -222,7 +222,7 @@ def test_files_of_level_0_that_do_not_overlap_are_read_as_one_run(tmp_path: Path
     opened(store.path, check)
 
 
-def test_a_seek_goes_on_where_it_is_told(tmp_path: Path) -> None:
+def test_a_seek_continues_at_the_given_key(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     store.put([(b"k%04d" % i, b"v") for i in range(1000)])
     store.close()
@@ -250,7 +250,7 @@ def add_a_long_key(store: Store) -> None:
 
 
 @pytest.mark.parametrize("change", [delete_a_range, add_a_wide_column, add_a_long_key])
-def test_what_only_rocksdb_reads_is_left_to_it(
+def test_unsupported_features_fall_back_to_rocksdb(
     change: Callable[[Store], None], chunk_size: int, tmp_path: Path
 ) -> None:
     store = Store(tmp_path / "store")
@@ -280,7 +280,9 @@ def test_records_in_memory_are_left_to_rocksdb(tmp_path: Path) -> None:
         store.close()
 
 
-def test_damage_is_told_by_rocksdb_and_never_ends_a_scan(chunk_size: int, tmp_path: Path) -> None:
+def test_corruption_is_reported_by_rocksdb_and_never_ends_a_scan_silently(
+    chunk_size: int, tmp_path: Path
+) -> None:
     store = Store(tmp_path / "store")
     store.put([(b"k%04d" % i, b"v%d" % i) for i in range(300)])
     store.close()
@@ -310,7 +312,7 @@ def test_a_file_that_cannot_be_opened_is_left_to_rocksdb(tmp_path: Path) -> None
         database.close()
 
 
-def test_blocks_are_kept_for_those_alone_who_can_take_them_over(tmp_path: Path) -> None:
+def test_compressed_blocks_are_kept_only_if_the_writer_can_reuse_them(tmp_path: Path) -> None:
     store = Store(tmp_path / "db")
     store.ingest({b"row%04d" % i: b"value" for i in range(500)})
     store.close()

@@ -1,4 +1,4 @@
-"""Merged runs are in the order of internal keys, whichever way their records were brought there."""
+"""Merged record batches are in internal key order, whichever merge method is used."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def assert_knows_what_is_common(strings: ByteStrings) -> None:
 @pytest.mark.parametrize("kind", widths)
 @settings(max_examples=rounds(30, soak=1000))
 @given(data=st.data())
-def test_merged_is_sorted(kind: str, data: st.DataObject) -> None:
+def test_merged_records_are_sorted(kind: str, data: st.DataObject) -> None:
     few = st.lists(widths[kind], min_size=1, max_size=6)
     many = st.lists(widths[kind], min_size=40, max_size=60, unique=data.draw(st.booleans()))
     keys = data.draw(st.tuples(many | few, few) | st.tuples(few, many, few))

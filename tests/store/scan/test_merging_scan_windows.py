@@ -1,4 +1,4 @@
-"""Runs that overlap anyhow are merged exactly, wherever the windows that they are read by end."""
+"""Overlapping sorted runs are merged correctly, wherever the batch boundaries fall."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def choose_windows(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> int:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_windows_show_what_counts_of_all_runs(
+def test_batches_hold_the_visible_records_of_all_sorted_runs(
     part: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for round_ in range(rounds(2, 500)):
@@ -158,7 +158,7 @@ def test_windows_show_what_counts_of_all_runs(
         tables.close()
 
 
-def test_a_run_out_of_order_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unsorted_run_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for round_ in range(rounds(6, 1500)):
         rng = random.Random(round_)
         runs = some_runs(rng)
@@ -178,7 +178,7 @@ def test_a_run_out_of_order_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("bound", "most", "first"), [("_MAX_CHUNK", 100_000, 1 << 20), ("_MAX_RECORDS", 850, 1000)]
 )
-def test_a_window_has_as_much_as_is_wanted(
+def test_a_batch_has_the_requested_size(
     bound, most, first, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(1)
@@ -198,7 +198,7 @@ def test_a_window_has_as_much_as_is_wanted(
 
 
 @pytest.mark.parametrize("runs", [1, 3])
-def test_a_window_has_no_more_where_records_become_small(runs, tmp_path, monkeypatch):
+def test_a_batch_stays_bounded_when_records_become_small(runs, tmp_path, monkeypatch):
     """As where rows end and an index begins; the blocks that go back lie in several files."""
     rng, tables = random.Random(1), MadeTables(tmp_path)
     made = [(b"row%06d" % i, i + 1, VALUE, b"v" * (999 if i < 900 else 1)) for i in range(9000)]
@@ -217,7 +217,7 @@ def test_a_window_has_no_more_where_records_become_small(runs, tmp_path, monkeyp
     assert len(counts) < 70
 
 
-def test_one_long_key_among_many_makes_a_window_smaller(tmp_path, monkeypatch):
+def test_one_long_key_among_many_makes_a_batch_smaller(tmp_path, monkeypatch):
     """All keys of a window are unfolded to the longest; too much of that is no damage."""
     keys = [b"row%04d" % i + bytes(900 * (i == 700)) for i in range(2000)]
     tables, rng = MadeTables(tmp_path), random.Random(1)

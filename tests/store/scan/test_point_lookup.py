@@ -1,4 +1,4 @@
-"""Looked-up values are those that RocksDB gets, wherever among the files they are."""
+"""Point lookups return the same values as RocksDB, whichever file holds them."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_only_blocks_with_wanted_keys_are_read(
     opened(store.path, check)
 
 
-def test_older_files_of_level_0_are_read_only_for_keys_that_newer_ones_lack(
+def test_older_level_0_files_are_read_only_for_keys_missing_from_newer_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path / "store")
@@ -132,7 +132,7 @@ def test_older_files_of_level_0_are_read_only_for_keys_that_newer_ones_lack(
     opened(store.path, check)
 
 
-def test_what_lies_between_wanted_blocks_counts_as_read(
+def test_gaps_between_wanted_blocks_count_against_the_read_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path / "store")
@@ -155,7 +155,7 @@ def test_what_lies_between_wanted_blocks_counts_as_read(
     opened(store.path, check)
 
 
-def test_what_only_rocksdb_reads_is_not_looked_up(tmp_path: Path) -> None:
+def test_records_that_only_rocksdb_can_read_are_not_looked_up(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     store.put([(b"k%04d" % i, b"v") for i in range(300)])
     store.flush()
@@ -184,7 +184,7 @@ def _is_left_alone(database: Database, key: bytes) -> None:
     assert looked_up(database, [key], 1 << 20) is None
 
 
-def test_a_prefix_is_given_where_room_ends(tmp_path: Path) -> None:
+def test_only_the_first_keys_are_returned_at_the_size_limit(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     store.put([(b"k%04d" % i, bytes(1000)) for i in range(300)])
     store.close()

@@ -1,4 +1,4 @@
-"""Reading SST files record by record shows what RocksDB's iterator shows."""
+"""Record-by-record scans of SST files return the same records as RocksDB's iterator."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def by_rows(database: Database, lower: bytes, upper: bytes) -> Pairs:
     keys,
     keys,
 )
-def test_rows_show_what_rocksdb_shows(
+def test_record_scans_return_the_same_records_as_rocksdb(
     changes: list[tuple[str, object]], version: int, taken: int, low: bytes, high: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
@@ -73,7 +73,7 @@ def damage_a_block(store: Path) -> None:
     file.write_bytes(content)
 
 
-def test_what_it_does_not_know_or_finds_damaged_is_not_passed_over(tmp_path: Path) -> None:
+def test_unsupported_or_corrupt_data_is_not_skipped(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     store.put([(b"k%04d" % i, b"v%d" % i) for i in range(300)])
     store.flush()

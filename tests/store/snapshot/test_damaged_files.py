@@ -1,4 +1,4 @@
-"""Files of a view that a disk cannot read everywhere."""
+"""Salvaging snapshot files that have I/O errors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class OneBlob:
         (self.db_dir / name).write_bytes(whole)
 
 
-def test_places_of_a_blob_file_that_cannot_be_read_become_zeros(
+def test_unreadable_pages_of_a_blob_file_become_zeros(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = bytes(range(1, 251)) * 10_000
@@ -62,7 +62,7 @@ def test_places_of_a_blob_file_that_cannot_be_read_become_zeros(
     assert found == content[:start] + bytes(4096) + content[start + 4096 :]
 
 
-def test_a_blob_file_that_can_be_read_stays_what_it_is(tmp_path: Path) -> None:
+def test_a_readable_blob_file_is_unchanged(tmp_path: Path) -> None:
     view = OneBlob(tmp_path, b"value" * 1000)
     before = view.path.stat().st_ino
     heal(view)

@@ -1,4 +1,4 @@
-"""Stores that are encrypted at rest: read exactly, or refused."""
+"""Stores that are encrypted at rest are either read correctly or rejected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("shared_memory")
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("method", METHODS)
-def test_an_encrypted_store_reads_as_the_plain_one(
+def test_an_encrypted_store_reads_the_same_as_the_unencrypted_one(
     plain_store: Path, method: str, version: int
 ) -> None:
     expected = read(SourceOptions(plain_store))
@@ -40,7 +40,7 @@ def test_an_encrypted_store_reads_as_the_plain_one(
     assert listing(store.path) == before
 
 
-def test_it_is_rocksdb_that_reads_plain_stores(plain_store: Path) -> None:
+def test_unencrypted_stores_are_read_by_rocksdb(plain_store: Path) -> None:
     with Source(SourceOptions(plain_store)) as source:
         database = open_database(source.db_dir, source.path)
         assert not isinstance(database, EncryptedDatabase)
@@ -49,9 +49,7 @@ def test_it_is_rocksdb_that_reads_plain_stores(plain_store: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("plain", [".sst", ".log", "OPTIONS", "MANIFEST", "IDENTITY"])
-def test_files_from_before_encryption_are_read_beside_encrypted_ones(
-    killed_store: Path, plain: str
-) -> None:
+def test_unencrypted_and_encrypted_files_are_read_together(killed_store: Path, plain: str) -> None:
     expected = read(SourceOptions(killed_store))
     store = encrypt_store(killed_store, left_plain=lambda name: plain in name)
     assert read(options_of(store)) == expected
@@ -81,7 +79,7 @@ def test_single_keys_are_read(killed_store: Path) -> None:
         database.close()
 
 
-def test_a_narrower_view_lacks_its_files_only(plain_store: Path) -> None:
+def test_a_narrowed_snapshot_omits_only_the_excluded_files(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
     with Source(options_of(store)) as source:
         whole = open_database(source.db_dir, source.path)
@@ -121,7 +119,7 @@ def test_logs_in_a_directory_of_their_own_are_read(killed_store: Path, tmp_path:
     assert read(options_of(store, wal_dir=wal)) == expected
 
 
-def test_the_store_is_only_refused_for_its_key(plain_store: Path) -> None:
+def test_the_store_is_rejected_only_because_of_its_key(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
     with pytest.raises(SourceError, match="specify its master key with --master-key FILE"):
         Source(SourceOptions(store.path))
@@ -133,7 +131,7 @@ def test_the_store_is_only_refused_for_its_key(plain_store: Path) -> None:
         Source(options_of(store))
 
 
-def test_a_dictionary_of_keys_alone_is_refused(plain_store: Path) -> None:
+def test_a_key_dictionary_without_a_file_dictionary_is_rejected(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
     (store.path / "file.dict").unlink()
     with pytest.raises(CorruptionError, match=r"file\.dict: the file dictionary is missing"):
@@ -176,7 +174,7 @@ def test_a_log_that_does_not_decrypt_is_refused(killed_store: Path) -> None:
             Source(options_of(store))
 
 
-def test_damage_in_a_log_is_refused_unless_asked_for(killed_store: Path) -> None:
+def test_wal_corruption_is_rejected_without_point_in_time_recovery(killed_store: Path) -> None:
     store = encrypt_store(killed_store)
     log = max((killed_store / "db").glob("*.log"), key=lambda path: path.stat().st_size)
     content = bytearray(log.read_bytes())
@@ -190,7 +188,7 @@ def test_damage_in_a_log_is_refused_unless_asked_for(killed_store: Path) -> None
     assert 1000 <= len(found["write"]) < 3000
 
 
-def test_damage_in_a_file_is_told_with_its_name(plain_store: Path) -> None:
+def test_corruption_is_reported_with_the_file_name(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
     path = max((plain_store / "db").glob("*.sst"), key=lambda file: file.stat().st_size)
     content = bytearray(path.read_bytes())
@@ -222,7 +220,7 @@ def test_any_file_of_the_store_can_be_opened(plain_store: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(1, soak=40)))
-def test_flipped_and_cut_bytes_are_never_read_wrong(killed_store: Path, seed: int) -> None:
+def test_flipped_and_truncated_bytes_are_never_read_wrong(killed_store: Path, seed: int) -> None:
     """What is read of a damaged store is what the plain one reads with the same damage, or none."""
     rng = random.Random(seed)
     expected = read(SourceOptions(killed_store))
@@ -258,7 +256,7 @@ def test_flipped_and_cut_bytes_are_never_read_wrong(killed_store: Path, seed: in
 
 
 @pytest.mark.parametrize("is_encrypted", [True, False])
-def test_files_that_are_added_to_an_encrypted_view_are_in_memory(
+def test_files_added_to_an_encrypted_snapshot_stay_in_memory(
     plain_store: Path, is_encrypted: bool
 ) -> None:
     options = SourceOptions(plain_store)

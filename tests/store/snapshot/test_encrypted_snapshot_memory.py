@@ -1,4 +1,4 @@
-"""Encrypted stores are plain in memory alone, and little of them at a time."""
+"""Decrypted data exists only in memory, and only a small amount at a time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.store.encrypted import (
 pytestmark = pytest.mark.usefixtures("shared_memory")
 
 
-def test_records_in_the_logs_count(killed_store: Path, shared_memory: Path) -> None:
+def test_records_in_the_wal_are_read(killed_store: Path, shared_memory: Path) -> None:
     expected = read(SourceOptions(killed_store))
     assert len(expected["write"]) == 3000
     store = encrypt_store(killed_store)
@@ -42,7 +42,7 @@ def test_records_in_the_logs_count(killed_store: Path, shared_memory: Path) -> N
     assert list(shared_memory.iterdir()) == []
 
 
-def test_logs_are_replayed_a_piece_at_a_time(
+def test_the_wal_is_replayed_one_chunk_at_a_time(
     killed_store: Path, shared_memory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = read(SourceOptions(killed_store))
@@ -138,7 +138,7 @@ def test_what_only_rocksdb_can_read_is_read_in_memory(
         assert list(shared_memory.iterdir()) == []
 
 
-def test_a_part_is_as_much_as_some_files_reach_into(
+def test_a_decrypted_subrange_overlaps_only_a_few_files(
     plain_store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = encrypt_store(plain_store)
@@ -148,7 +148,7 @@ def test_a_part_is_as_much_as_some_files_reach_into(
         scan = whole_scan(source)
         start, parts = b"", 0
         while start < b"\xff":
-            end, shown = scan._part(start)
+            end, shown = scan._next_subrange(start)
             assert start < end
             reach = [f for f in files if f.largest_key >= start and f.smallest_key < end]
             assert sorted(file.number for file in reach) == sorted(file.number for file in shown)
@@ -169,7 +169,7 @@ def test_a_dropped_scan_leaves_nothing_in_memory(deleted_ranges: Path, shared_me
 
 
 @pytest.mark.parametrize("narrowed", [False, True])
-def test_nothing_plain_is_on_a_disk_meanwhile(
+def test_no_plaintext_is_on_disk_while_the_store_is_open(
     killed_store: Path, tmp_path: Path, narrowed: bool
 ) -> None:
     secrets = secrets_of(read(SourceOptions(killed_store)))
@@ -212,7 +212,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("moment", ["before", "behind", "open"])
-def test_nothing_plain_is_left_by_a_killed_run(
+def test_a_killed_process_leaves_no_plaintext(
     killed_store: Path, tmp_path: Path, shared_memory: Path, moment: str
 ) -> None:
     expected = read(SourceOptions(killed_store))
@@ -235,7 +235,7 @@ def test_nothing_plain_is_left_by_a_killed_run(
     assert list(work_dir.iterdir()) == []
 
 
-def test_too_little_memory_is_told_beforehand(
+def test_insufficient_memory_is_reported_in_advance(
     killed_store: Path, shared_memory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = encrypt_store(killed_store)
@@ -247,7 +247,7 @@ def test_too_little_memory_is_told_beforehand(
         Source(options_of(store))
 
 
-def test_memory_that_runs_out_is_no_damage(
+def test_running_out_of_memory_is_not_corruption(
     killed_store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Full:
@@ -262,7 +262,7 @@ def test_memory_that_runs_out_is_no_damage(
         flush._flush(killed_store / "db", killed_store)
 
 
-def test_a_work_dir_that_is_memory_is_used_first(shared_memory: Path, tmp_path: Path) -> None:
+def test_a_work_dir_on_a_tmpfs_is_preferred(shared_memory: Path, tmp_path: Path) -> None:
     work_dir = shared_memory / "work"
     work_dir.mkdir()
     for given, place in ((work_dir, work_dir), (tmp_path, shared_memory)):

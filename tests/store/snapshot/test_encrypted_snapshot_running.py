@@ -1,4 +1,4 @@
-"""An encrypted store that goes on running is read as of one moment."""
+"""A running encrypted store is read as of a single point in time."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def moving_store(tmp_path: Path) -> tuple[EncryptedStore, Path]:
 
 
 @pytest.mark.parametrize("moment", some(0, 2, 4, 6, soak=(1, 3, 5, 7)))
-def test_a_store_that_moves_on_is_read_as_of_one_moment(
+def test_a_changing_store_is_read_as_of_one_moment(
     moving_store: tuple[EncryptedStore, Path], monkeypatch: pytest.MonkeyPatch, moment: int
 ) -> None:
     store, later = moving_store
@@ -105,7 +105,7 @@ def test_a_store_that_moves_on_is_read_as_of_one_moment(
     assert found == (behind if moved else before)
 
 
-def test_entries_that_came_after_the_first_look_are_found(
+def test_dictionary_entries_added_after_the_first_read_are_found(
     plain_store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = read(SourceOptions(plain_store))

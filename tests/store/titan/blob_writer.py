@@ -1,6 +1,6 @@
-"""Writes Titan's files byte by byte: blob files, and the MANIFEST that names them.
+"""Write Titan blob files and their MANIFEST byte by byte.
 
-It shares no code with bkctl's readers, which are held against it.
+This shares no code with bkctl's readers, which are tested against it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Blob files: every form is read, and whatever is not sound is told by file and offset."""
+"""All blob file formats are read, and corruption is reported with the file name and offset."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def places(indexes: list[bytes]) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("form", FORMS, ids=str)
-def test_records_come_back(form: dict[str, object]) -> None:
+def test_written_records_are_read_back(form: dict[str, object]) -> None:
     writer = BlobFileWriter(7, **form)  # type: ignore[arg-type]
     found = places([writer.add(key, value) for key, value in PAIRS])
     reader = BytesReader(writer.finish())
@@ -86,7 +86,7 @@ def flip(at: int) -> Callable[[bytearray], None]:
         (lambda content: content.__delitem__(slice(-9, None)), "magic number"),
     ],
 )
-def test_a_damaged_frame_is_told(change: Callable[[bytearray], None], told: str) -> None:
+def test_a_corrupt_frame_is_reported(change: Callable[[bytearray], None], told: str) -> None:
     content, _ = sound()
     change(content)
     with pytest.raises(CorruptionError, match=rf"^7\.blob: at offset \d+: .*{told}"):
@@ -165,7 +165,9 @@ def more_than_it_says(codec: int) -> bytes:
     ],
     ids=lambda payload: f"{payload[0]}-{len(payload[1])}",
 )
-def test_what_a_payload_claims_takes_no_memory(payload: tuple[int, bytes], tmp_path: Path) -> None:
+def test_a_huge_declared_payload_size_allocates_no_memory(
+    payload: tuple[int, bytes], tmp_path: Path
+) -> None:
     writer = BlobFileWriter(7)
     indexes = [writer.add_stored(b"k", *payload)] * 50
     (tmp_path / "000007.blob").write_bytes(writer.finish())
@@ -218,7 +220,7 @@ def test_an_index_of_gigabytes_takes_no_memory(tmp_path: Path) -> None:
     ],
     ids=bytes.hex,
 )
-def test_what_is_no_blob_index_is_told(damaged: bytes, tmp_path: Path) -> None:
+def test_an_invalid_blob_index_is_reported(damaged: bytes, tmp_path: Path) -> None:
     blobs = Blobs(tmp_path, Path("store/titandb"))
     for indexes in ([damaged], [index(7, 20, 30), damaged], [damaged, index(7, 20, 30)]):
         stored = ByteStrings.of(indexes)
@@ -227,7 +229,7 @@ def test_what_is_no_blob_index_is_told(damaged: bytes, tmp_path: Path) -> None:
             blobs.resolve(ByteStrings.of([b"k"] * len(indexes)), StoredValues(stored, is_blob))
 
 
-def test_values_are_given_by_some_mib_in_their_order(tmp_path: Path) -> None:
+def test_values_are_returned_in_order_a_few_mib_at_a_time(tmp_path: Path) -> None:
     writers = [BlobFileWriter(number, codec=ZSTD) for number in (2, 4)]
     pairs = [(b"k%04d" % i, bytes([i % 256]) * (i * 37 % 9000)) for i in range(900)]
     strings, is_blob = [], []

@@ -1,4 +1,4 @@
-"""Stores that are encrypted at rest and keep values in blob files: read exactly, or refused."""
+"""Encrypted stores with Titan blob files are either read correctly or rejected."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def source_of(store: EncryptedStore) -> Source:
 @pytest.mark.thorough
 @pytest.mark.parametrize("flush", [True, False])
 @pytest.mark.parametrize("as_rows", [True, False])
-def test_values_are_those_of_the_plain_store(
+def test_values_match_those_of_the_unencrypted_store(
     flush: bool, as_rows: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = many_values()
@@ -89,7 +89,7 @@ def test_values_are_those_of_the_plain_store(
         lambda name: name in ("titandb/000002.blob", "titandb/000006.blob"),
     ],
 )
-def test_files_from_before_encryption_are_read_beside_encrypted_ones(
+def test_unencrypted_and_encrypted_files_are_read_together(
     left_plain: Callable[[str], bool], tmp_path: Path
 ) -> None:
     history = many_values()
@@ -128,7 +128,7 @@ def test_a_file_without_its_entry_is_refused(forgotten: str, told: str, tmp_path
         source_of(store)
 
 
-def test_an_entry_of_another_file_is_damage_told_by_name(tmp_path: Path) -> None:
+def test_another_files_dictionary_entry_is_reported_as_corruption(tmp_path: Path) -> None:
     store = of_history(tmp_path / "store", many_values())
     store.note(BLOB)
     store.write_file_dict()
@@ -141,7 +141,7 @@ def test_an_entry_of_another_file_is_damage_told_by_name(tmp_path: Path) -> None
     assert not list((tmp_path / "repo").rglob("backupmeta"))
 
 
-def test_a_store_without_its_titandb_is_no_smaller_backup(tmp_path: Path) -> None:
+def test_a_missing_titandb_does_not_silently_shrink_the_backup(tmp_path: Path) -> None:
     store = of_history(tmp_path / "store", many_values())
     shutil.rmtree(store.path / "db" / "titandb")
     at = ["--db", store.path, "--region-map", "none", "--storage", tmp_path / "repo", "--json"]
@@ -155,7 +155,7 @@ def test_a_store_without_its_titandb_is_no_smaller_backup(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("flush", [True, False])
-def test_the_raft_log_is_applied_beside_values_in_blob_files(flush: bool, tmp_path: Path) -> None:
+def test_the_raft_log_is_applied_to_a_store_with_blob_files(flush: bool, tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     plain = TitanStore(tmp_path / "store" / "db", per_file=20)
     keys = [versioned_key(b"k%03d" % i, 10) for i in range(60)]

@@ -1,4 +1,4 @@
-"""Titan's MANIFEST: which blob files count; what makes no sense is refused."""
+"""Titan's MANIFEST determines the live blob files, and invalid edits are rejected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def read(*edits: bytes) -> tuple[BlobFileMeta, ...]:
     return read_titan_manifest(split_into_blocks(log(edits)), PATH)
 
 
-def test_all_forms_of_added_files_count() -> None:
+def test_all_formats_of_added_files_are_listed() -> None:
     found = read(
         next_file(9, family=2) + added(11, 3, 1000),
         next_file(9) + added(13, 5, 2000, 7, 6, keys=(b"a", b"m")),
@@ -36,12 +36,12 @@ def test_all_forms_of_added_files_count() -> None:
     assert [file.name for file in found] == ["000003.blob", "000005.blob", "000008.blob"]
 
 
-def test_deleted_files_do_not_count_whatever_the_order() -> None:
+def test_deleted_files_are_not_listed_in_any_edit_order() -> None:
     found = read(next_file(9) + added(11, 3, 10) + added(11, 4, 10), deleted(3), next_file(9))
     assert [file.number for file in found] == [4]
 
 
-def test_edits_of_many_blocks_count() -> None:
+def test_edits_that_span_many_blocks_are_read() -> None:
     keys = b"k" * 5000, b"l" * 5000
     edits = [next_file(i + 1) + added(14, i, 100, 1, 0, 0, keys=keys) for i in range(40)]
     assert [file.number for file in read(*edits)] == list(range(40))
@@ -59,12 +59,12 @@ def test_edits_of_many_blocks_count() -> None:
         ([next_file(9) + added(11, 3)], "a varint is truncated"),
     ],
 )
-def test_edits_that_make_no_sense_are_refused(edits: list[bytes], told: str) -> None:
+def test_invalid_edits_are_rejected(edits: list[bytes], told: str) -> None:
     with pytest.raises(CorruptionError, match=rf"^titandb/MANIFEST-000001: .*{told}"):
         read(*edits)
 
 
-def test_a_torn_tail_is_told_or_dropped() -> None:
+def test_a_torn_tail_is_reported_or_dropped() -> None:
     content = log([next_file(9) + added(11, 3, 10), next_file(9) + added(11, 4, 10)])
     for cut in (1, 6, 9):
         blocks = list(split_into_blocks(content[:-cut]))

@@ -1,4 +1,4 @@
-"""Stores with values in blob files show what the model says, in SST files and logs, either way."""
+"""Scans of Titan stores match a reference model, with blob indexes in SST files or the WAL."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def made(path: Path, history: History, *, flush: bool = True, per_file: int = 10
 
 @settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
 @given(histories(), st.booleans())
-def test_a_scan_shows_what_the_model_says(history: History, flush: bool) -> None:
+def test_a_scan_matches_the_model(history: History, flush: bool) -> None:
     newest = max(history.timestamps(), default=0)
     moments = sorted({0, *history.timestamps()})
     with tempfile.TemporaryDirectory() as folder:
@@ -127,7 +127,7 @@ def test_all_forms_of_files_are_read(
             assert_shows(history, view, *window)
 
 
-def test_blob_indexes_in_logs_count(way: str, tmp_path: Path) -> None:
+def test_blob_indexes_in_the_wal_are_read(way: str, tmp_path: Path) -> None:
     history = many_values()
     store = made(tmp_path / "store", history, flush=False)
     assert not list(store.glob("*.sst"))
@@ -150,7 +150,7 @@ def test_values_that_titan_moved_are_read_where_they_are_now(
         assert_shows(history, source, 0, 30)
 
 
-def test_raw_pairs_may_lie_in_blob_files(way: str, tmp_path: Path) -> None:
+def test_rawkv_values_may_be_in_blob_files(way: str, tmp_path: Path) -> None:
     pairs = {b"k%04d" % i: b"%d" % i * (i * 31 % 500) for i in range(500)}
     with TitanStore(tmp_path / "store", forms=FORMS) as store:
         for key, value in pairs.items():
@@ -172,7 +172,7 @@ def assert_shows(history: History, source: Any, start_ts: int, end_ts: int) -> N
     assert default_kvs == expected.default_kvs
 
 
-def test_a_range_with_a_missing_blob_fails_by_its_name(tmp_path: Path) -> None:
+def test_a_range_with_a_missing_blob_file_fails_and_names_the_file(tmp_path: Path) -> None:
     store = made(tmp_path / "store", many_values(), per_file=500)
     blob = store / "titandb" / "000002.blob"
     forgotten = [next_file(3), deleted(2)]
@@ -207,7 +207,7 @@ def test_a_range_with_a_missing_blob_fails_by_its_name(tmp_path: Path) -> None:
         (lambda blob: (blob.parent / MANIFEST).unlink(), f"{MANIFEST}: missing"),
     ],
 )
-def test_what_is_missing_or_cut_is_told_when_the_store_is_opened(
+def test_missing_or_truncated_files_are_reported_when_the_store_is_opened(
     change: Callable[[Path], object], told: str, tmp_path: Path
 ) -> None:
     store = made(tmp_path / "store", many_values(20))
@@ -216,7 +216,7 @@ def test_what_is_missing_or_cut_is_told_when_the_store_is_opened(
         pass
 
 
-def test_a_folder_without_any_file_is_no_titan(tmp_path: Path) -> None:
+def test_an_empty_titandb_directory_is_ignored(tmp_path: Path) -> None:
     history = many_values(20)
     with TitanStore(tmp_path / "store", min_size=1 << 20) as store:
         history.replay(store)
@@ -226,7 +226,7 @@ def test_a_folder_without_any_file_is_no_titan(tmp_path: Path) -> None:
         assert_shows(history, view, 0, 30)
 
 
-def test_a_blob_index_in_another_family_is_damage(tmp_path: Path) -> None:
+def test_a_blob_index_in_another_column_family_is_corruption(tmp_path: Path) -> None:
     store = TitanStore(tmp_path / "store")
     many_values(20).replay(store)
     store.mark("write", b"k00003", 11)
@@ -255,7 +255,7 @@ def test_rocksdb_never_shows_a_blob_index_as_a_value(flush: bool, tmp_path: Path
         database.close()
 
 
-def test_what_only_rocksdb_could_read_is_told_beside_blob_indexes(tmp_path: Path) -> None:
+def test_data_that_only_rocksdb_reads_is_an_error_alongside_blob_indexes(tmp_path: Path) -> None:
     store = TitanStore(tmp_path / "store")
     many_values(20).replay(store)
     store.delete_range("default", b"z0", b"z1")
@@ -267,7 +267,7 @@ def test_what_only_rocksdb_could_read_is_told_beside_blob_indexes(tmp_path: Path
         scan(view, 0, 30)
 
 
-def test_files_that_titan_replaces_meanwhile_are_pinned_anew(
+def test_the_snapshot_is_retried_if_titan_replaces_files_concurrently(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = many_values(50)
@@ -308,7 +308,7 @@ def test_files_that_titan_replaces_meanwhile_are_pinned_anew(
 
 
 @pytest.mark.thorough
-def test_no_changed_byte_is_published_wrong(tmp_path: Path) -> None:
+def test_no_changed_byte_produces_a_wrong_backup(tmp_path: Path) -> None:
     history = many_values(120)
     store = made(tmp_path / "store", history, per_file=40)
     expected = history.expected(0, 30)
@@ -347,7 +347,7 @@ def read(store: Path) -> tuple[int, int, int] | str:
 
 
 @pytest.mark.thorough
-def test_damage_in_the_files_of_blob_indexes_is_told_by_their_names(tmp_path: Path) -> None:
+def test_corrupt_files_with_blob_indexes_are_named_in_the_error(tmp_path: Path) -> None:
     history = many_values(120)
     store = made(tmp_path / "store", history)
     expected = history.expected(0, 30)

@@ -1,7 +1,7 @@
-"""Makes TiKV stores with Titan: what an example store puts into `default` goes to blob files.
+"""Create TiKV stores with Titan, whose default CF values are in blob files.
 
-RocksDB has no records of kind 0x11 written. So it writes plain values that hold blob indexes, in
-blocks that are not compressed, and when it is done, their kinds are changed in the files.
+Standard RocksDB cannot write records of type 0x11. It therefore writes the blob indexes as ordinary
+values in uncompressed blocks, and the record types are then changed in the files.
 """
 
 from __future__ import annotations
