@@ -207,8 +207,7 @@ class Source:
             raise
 
     def _find_api_version(self, given: int | None) -> None:
-        """Set the store's TiKV API version in `ident`, using the user's choice `given` if there is
-        one.
+        """Set the store's TiKV API version in `ident`; the user's choice `given` has priority.
 
         The store's identity record does not distinguish V1 from V1TTL, so TiKV's configuration file
         decides between them. `is_ttl_known` is false if that file is needed but missing.

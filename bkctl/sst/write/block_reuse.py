@@ -74,9 +74,7 @@ def find_reusable_blocks(
 
 
 def from_row(pieces: Sequence[BlockRows], row: int) -> list[BlockRows]:
-    """Drop the first `row` records from the record batches `pieces`; return the
-    remaining batches.
-    """
+    """Return the record batches `pieces` without their first `row` records in total."""
     kept: list[BlockRows] = []
     start = sum(map(len, pieces))
     for piece in reversed(pieces):

@@ -197,9 +197,7 @@ class PathFinder:
         return [real, *alike]
 
     def _inside(self, real: str) -> str | None:
-        """Return the absolute path `real` relative to TiKV's data directory, or
-        None if outside it.
-        """
+        """Return the path `real` relative to TiKV's data directory, or None if it is outside."""
         # Checked first: the RocksDB directory may be a symlink, or the data directory itself.
         if real.startswith(f"{self._db_dir}/"):
             at = os.path.relpath(self._db_dir, self._data_dir)

@@ -95,9 +95,7 @@ class Cursor:
         return expected
 
     def read(self) -> None:
-        """Read the data blocks that `plan` chose, or fewer if they are far
-        larger than estimated.
-        """
+        """Read the data blocks that `plan` chose, or fewer if their size was underestimated."""
         if self._table is None:
             return
         file = self._files[self._file]

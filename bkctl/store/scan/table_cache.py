@@ -276,9 +276,7 @@ class Tables:
         return runs
 
     def open(self, file: LiveFile) -> SstTable:
-        """Return a cached reader for the SST file `file`; a later call may evict and close the
-        reader.
-        """
+        """Return a cached reader for an SST file; a later call may evict and close the reader."""
         table = self._open.get(file.number)
         if table is None:
             table = SstTable(self.view().open(file.name), file)

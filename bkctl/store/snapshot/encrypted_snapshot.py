@@ -164,8 +164,7 @@ class EncryptedSnapshot(StoreSnapshot):
             raise missing_entry_error(self._at_rest, path, what)
 
     def _find_log_key(self, log: OpenLog) -> None:
-        """Look up the encryption key of a WAL file and check that the key decrypts its first
-        record.
+        """Look up a WAL file's encryption key and check that it decrypts the first record.
 
         Without this check, a file that cannot be decrypted would be mistaken for an empty one.
         """

@@ -160,9 +160,7 @@ class BlobFile:
         return plain[pos:]
 
     def damage(self, offset: int, what: str) -> CorruptionError:
-        """Return a CorruptionError with this blob file's name, `offset` and the
-        description `what`.
-        """
+        """Return a CorruptionError that reports the problem `what` at `offset` in this file."""
         return CorruptionError(f"{self.name}: at offset {offset}: {what}")
 
     def _check_place(self, start: int, largest: int, end: int) -> None:

@@ -262,7 +262,7 @@ def test_data_that_only_rocksdb_reads_is_an_error_alongside_blob_indexes(tmp_pat
     store.close()
     with (
         opened(tmp_path / "store") as view,
-        pytest.raises(CorruptionError, match=r"\.sst: .*holds range deletions; .*Titan blob"),
+        pytest.raises(CorruptionError, match=r"\.sst: .*holds range deletions, .*; .*Titan blob"),
     ):
         scan(view, 0, 30)
 
