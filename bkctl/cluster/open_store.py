@@ -60,7 +60,11 @@ class OpenStore(Protocol):
         """Return the SST files of the store snapshot."""
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """Return a database directory that contains the store snapshot without `files`."""
+        """Return the path of a RocksDB directory that has all of the snapshot's files except
+        `files`.
+
+        The caller can open that directory to read the store as if those SST files did not exist.
+        """
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
         """Write a temporary file that worker processes can read, and return its path.
@@ -72,7 +76,9 @@ class OpenStore(Protocol):
         """Return whether the store has any Region record."""
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the store's own Region records as key-value pairs."""
+        """Yield the store's RegionLocalState records as key-value pairs of its `raft` column
+        family.
+        """
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterable[tuple[bytes, bytes]]:
         """Return the key-value pairs of a column family in a small range `[lower, upper)`.

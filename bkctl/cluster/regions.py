@@ -31,17 +31,26 @@ class RecordSource(Protocol):
 
 
 class Refusal(Struct, frozen=True):
-    """The reason why a known Region is not read; `kind` is one of `bkctl.errors.KINDS`."""
+    """The reason why a Region must not be backed up, in the form in which it is reported as an
+    error.
+
+    `kind` is the error category, one of `bkctl.errors.KINDS`, and `message` is the text for the
+    user.
+    """
 
     kind: str
     message: str
 
 
 class ClusterRegions(Struct, frozen=True):
-    """The Region map of a set of stores, with the Regions that are skipped or refused.
+    """The Regions that a set of stores holds, and the store from which to back up each Region.
 
-    `numbers` maps each Region ID to the index of the store to read it from. Regions in `minority`
-    have no Raft quorum among the available stores; they are refused unless --allow-minority is set.
+    - `region_map`: the Regions in key order.
+    - `skipped`: the Regions that are not in the map, because no replica has readable data.
+    - `numbers`: by Region ID, the position of the Region's store in the list of stores.
+    - `refused`: by Region ID, the error for each Region in the map that must not be read.
+    - `minority`: the IDs of the Regions that have no Raft quorum among the available stores.
+      They are also in `refused`, unless --allow-minority is set.
     """
 
     region_map: RegionMap
@@ -54,8 +63,11 @@ class ClusterRegions(Struct, frozen=True):
 def cluster_regions(
     choices: dict[int, Choice], sources: Sequence[RecordSource], *, allow_minority: bool
 ) -> ClusterRegions:
-    """Build the Region map from the selected replicas; raise CorruptionError
-    for a corrupt record.
+    """Build the Region map of several stores, taking each Region from its selected replica.
+
+    `choices` has the selected replica by Region ID, and `sources` are the stores. A Region without
+    a Raft quorum is marked as refused, unless `allow_minority` is set. Raise CorruptionError for a
+    corrupt Region record.
     """
     numbers = {
         choice.region_id: choice.best.number
@@ -98,7 +110,10 @@ def cluster_regions(
 
 
 def _records(sources: Sequence[RecordSource], numbers: dict[int, int]) -> Iterator[Region]:
-    """Yield each Region as recorded on its selected store."""
+    """Yield each Region's metadata, read from the store that was selected for that Region.
+
+    `numbers` maps a Region ID to the position of that store in `sources`.
+    """
     for number, source in enumerate(sources):
         for key, value in source.region_records():
             region_id = parse_region_state_key(key)

@@ -33,11 +33,12 @@ class RaftSource(Source):
     ) -> None:
         """Take a snapshot of the store, and apply its Raft log.
 
-        If `is_led` is set, the caller applies the log instead: it must use `replaying` and then
-        call `finish_opening`.
+        Set `is_led` if the caller must control how far the log is applied, as it does when it
+        compares the replicas of several stores. The caller then applies the log inside `with
+        self.replaying()`, and calls `finish_opening` afterwards.
 
-        In addition to the errors of `Source`, raise SourceError if the Raft log is missing, and
-        CorruptionError if it is corrupt or belongs to another store.
+        In addition to the errors of the base class, raise SourceError if the Raft log is missing,
+        and CorruptionError if the log is corrupt or belongs to another store.
         """
         self._raft = RaftReplayer(options, is_led=is_led, is_cancelled=is_cancelled)
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
@@ -46,9 +47,11 @@ class RaftSource(Source):
 
     @contextmanager
     def replaying(self) -> Iterator[RaftReplayer | None]:
-        """Yield the replayer through which the caller applies the Raft log; requires `is_led`.
+        """Provide, for a `with` block, the object with which the caller applies the store's Raft
+        log.
 
-        If there is no Raft log, replay only the WAL and yield None.
+        Use this only if the store was opened with `is_led=True`, which leaves the log unapplied. If
+        there is no Raft log, replay only the WAL and yield None.
         """
         with self._view.replaying() as folder:
             if self._raft.place is None:

@@ -26,7 +26,10 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 
 
 class ReplicaCandidate(Struct, frozen=True):
-    """A Region's replica on one of the available stores; `number` is the store's index."""
+    """One of the replicas from which a Region could be backed up.
+
+    `number` is the position of the replica's store in the list of stores.
+    """
 
     number: int
     replica_status: ReplicaStatus
@@ -40,13 +43,15 @@ class ReplicaCandidate(Struct, frozen=True):
 
 
 class Choice(Struct, frozen=True):
-    """The result of selecting the replica from which one Region is read.
+    """The result of selecting the replica from which one Region is backed up.
 
-    `best` is the selected replica, or None if no voter's Raft log is available. `config` is the
-    newest available record of the Region. `decided` lists the indexes of the stores whose logs may
-    be applied to the end. `lacking` names the missing voters if there is no quorum. `unfit` is the
-    reason why `best` cannot be read. `is_troubled` is true if that reason is an error in applying
-    its Raft log.
+    - `config`: the newest record of the Region on any store, which says who the voters are.
+    - `best`: the selected replica, or None if no voter's Raft log is available.
+    - `decided`: the positions, in the list of stores, of the stores whose log of this Region
+      counts as committed up to its last entry.
+    - `lacking`: a message that names the missing voters, or "" if there is a Raft quorum.
+    - `unfit`: the reason why the selected replica cannot be read, or "" if it can.
+    - `is_troubled`: whether that reason is an error in applying the Raft log.
     """
 
     region_id: int
@@ -59,7 +64,9 @@ class Choice(Struct, frozen=True):
 
     @property
     def has_majority(self) -> bool:
-        """Whether a quorum is available, so that `best` has every acknowledged write."""
+        """Whether a Raft quorum is available, so that the selected replica has every acknowledged
+        write.
+        """
         return not self.lacking
 
     @property
@@ -79,10 +86,14 @@ class Choice(Struct, frozen=True):
 def choose(
     surveys: Sequence[Sequence[ReplicaStatus]], store_ids: Sequence[int], *, allow_minority: bool
 ) -> dict[int, Choice]:
-    """Select a replica for each Region that any store has a record of, except merged Regions.
+    """Select the replica to back up for each Region, and return the selections by Region ID.
 
-    With `allow_minority`, a non-voting replica is used if no voter is available. `surveys` has each
-    store's replica statuses, in the same order as `store_ids`.
+    As in a Raft election, the voter with the newest log is selected. Regions that were merged into
+    another are omitted. With `allow_minority`, a non-voting replica is used if no voter is
+    available.
+
+    `surveys` has one list per store, in the order of `store_ids`, with the status of each replica
+    on that store.
     """
     numbers = {store_id: number for number, store_id in enumerate(store_ids)}
     regions: dict[int, list[ReplicaCandidate]] = {}
@@ -136,7 +147,12 @@ def _newness(replica: ReplicaCandidate) -> tuple[int, int, bool, bool]:
 def _merge_uncertainty(
     choice: Choice, choices: Mapping[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> str:
-    """Return why a merging Region may already be merged, or "" if it certainly is not."""
+    """Check whether a Region that is preparing to merge may already have been merged.
+
+    Return the reason for the doubt as a message, or "" if the Region is certainly not merged.
+    `choice` is this Region's selected replica. By Region ID, `choices` has every Region's selected
+    replica, and `regions` all of its replicas.
+    """
     best = choice.best
     if (
         best is None
@@ -236,7 +252,13 @@ def _describe_missing_quorum(
     numbers: Mapping[int, int],
     by_number: Mapping[int, ReplicaCandidate],
 ) -> str:
-    """Describe the voters that are missing for a quorum, or return "" if there is a quorum."""
+    """Return a message that names the voters missing for a Raft quorum, or "" if there is a quorum.
+
+    - `config`: the newest record of the Region, which lists its voters.
+    - `available`: the IDs of the voting stores whose Raft logs can be read.
+    - `numbers`: by store ID, the store's position in the list of stores.
+    - `by_number`: by that position, the store's replica of the Region.
+    """
     for voters in (config.voters, config.outgoing):
         count = sum(store_id in available for store_id in voters)
         if voters and count * 2 <= len(voters):

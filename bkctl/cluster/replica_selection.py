@@ -15,19 +15,26 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Candidate(Protocol):
-    """A local or remote store that takes part in replica selection.
+    """A local or remote store whose Raft log is compared with those of other stores.
 
-    See `bkctl.cluster.raft_apply.replayer.RaftReplayer`.
+    The comparison selects the replica from which each Region is backed up. For a local store,
+    `bkctl.cluster.raft_apply.replayer.RaftReplayer` implements this interface.
     """
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Return the store's identity, and the status of each replica according to its Raft log."""
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the Raft log, to the end for Regions in `decided`, and return the new statuses."""
+        """Apply the store's Raft log, and return the new status of each replica.
+
+        `decided` lists the Regions whose logs count as committed up to their last entry. It maps
+        each Region ID to the conf_ver for which that was established.
+        """
 
     def finish(self) -> None:
-        """Flush the applied entries; `apply` is not called again."""
+        """Persist the applied Raft log entries in the store snapshot; no more can be applied
+        afterwards.
+        """
 
 
 Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
@@ -44,16 +51,23 @@ class Election:
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),
     ) -> None:
-        """Prepare to select replicas among the stores in `replayers`.
+        """Prepare to select, for each Region, the replica to back up among the stores in
+        `replayers`.
 
-        `each` calls a function once per store, either sequentially or in parallel.
+        With `allow_minority`, the newest available Raft log is used even without a quorum. `each`
+        works like `map`: it calls a function with each store's list index, possibly in parallel,
+        and returns the results in order.
         """
         self._replayers, self._allow_minority, self._each = replayers, allow_minority, each
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
 
     def hold(self) -> dict[int, Choice]:
-        """Run the selection, applying the Raft logs, and return the final choice by Region ID."""
+        """Select the replica to back up for each Region, and return the selections by Region ID.
+
+        This also applies the stores' Raft logs. A log entry can change a Region's voters, so
+        selecting and applying alternate until the selection no longer changes.
+        """
         numbers = range(len(self._replayers))
         read = self._each(lambda number: self._replayers[number].read(), numbers)
         idents = [ident for ident, _ in read]

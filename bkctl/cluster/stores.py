@@ -45,7 +45,12 @@ class Stores:
         *,
         allow_minority: bool,
     ) -> None:
-        """Wrap open stores; `allow_minority` accepts Regions that have no Raft quorum."""
+        """Combine the already open stores in `sources` into one backup source.
+
+        `choices` has the replica to back up by Region ID, or is None if no replicas were selected.
+        With `allow_minority`, Regions that have no Raft quorum among these stores are backed up
+        too.
+        """
         self.choices = choices
         self._allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
@@ -74,7 +79,9 @@ class Stores:
 
     @property
     def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
-        """The replica statuses of a single store; empty for several stores (see `choices`)."""
+        """The status of each replica on the store, or an empty tuple if there
+        are several stores.
+        """
         return self.first.replica_statuses if len(self.sources) == 1 else ()
 
     @property
@@ -94,15 +101,18 @@ class Stores:
 
     @cached_property
     def regions(self) -> ClusterRegions | None:
-        """The Region map that results from replica selection; None if there was no selection."""
+        """The stores' Regions, with the store to read each from; None if no
+        replicas were selected.
+        """
         if self.choices is None:
             return None
         return cluster_regions(self.choices, self.sources, allow_minority=self._allow_minority)
 
     @property
     def is_final(self) -> bool:
-        """Whether replicas were selected and all stores are stopped, so no more
-        writes can occur.
+        """Whether the data can no longer change.
+
+        This is the case if all stores are stopped and a replica was selected for each Region.
         """
         return self.choices is not None and not any(source.is_live for source in self.sources)
 
@@ -129,7 +139,10 @@ class Stores:
 
 
 class LocalStores(Stores):
-    """A set of stores on this machine; `own` holds their RaftSource objects."""
+    """One or more open TiKV stores on this machine, combined into one backup source.
+
+    `own` lists the same stores as `sources`, typed as local stores (RaftSource).
+    """
 
     def __init__(
         self,
@@ -142,11 +155,15 @@ class LocalStores(Stores):
     ) -> None:
         """Snapshot the local stores, and apply their Raft logs.
 
-        Replica selection runs if `chooses` is set or there are several stores. With
-        `allow_minority`, the newest available Raft log is used even without a quorum. If `elect` is
-        passed, that function runs the selection, and `choices` stays None.
+        - `options`: one element per store, which says where the store is and how to open it.
+        - `chooses`: whether to select the replica to back up for each Region even if there is only
+          one store. With several stores, replicas are always selected.
+        - `allow_minority`: whether to use the newest available Raft log even without a quorum.
+        - `elect`: a function that hands the store to a selection that runs elsewhere. If it is
+          passed, the attribute `choices` stays None.
 
-        Raise UsageError for stores that do not belong together, and the errors of RaftSource.
+        Raise UsageError for stores that do not belong together, SourceError for a store that cannot
+        be read, and CorruptionError for a corrupt one.
         """
         super().__init__((), None, allow_minority=allow_minority)
         self._elect = elect
@@ -212,9 +229,11 @@ def open_stores(
     allow_minority: bool = False,
     elect: Elect | None = None,
 ) -> LocalStores:
-    """Open local stores, retrying with new snapshots if a running store's logs are inconsistent.
+    """Snapshot local stores and apply their Raft logs, with up to three attempts.
 
-    Raise the same errors as LocalStores.
+    A running store can change between the snapshots of its KV store and of its Raft log. If its log
+    cannot be applied, all stores are therefore opened again. See `LocalStores` for the parameters
+    and errors.
     """
     for attempt in range(_ATTEMPTS):
         stores = LocalStores(

@@ -39,9 +39,10 @@ _Element = TypeVar("_Element")
 
 
 class JsonStream:
-    """A reader that returns the values of a JSON document in order.
+    """A streaming JSON parser for Region maps that are too large to hold in memory as text.
 
-    Invalid JSON raises RegionMapError, whose message starts with `source` and ends with `advice`.
+    Invalid JSON raises RegionMapError. Its message starts with the input's name (`source`) and ends
+    with a remedy (`advice`), both of which are passed to the constructor.
     """
 
     def __init__(self, pieces: Iterable[bytes], source: str, advice: str) -> None:
@@ -130,10 +131,11 @@ class JsonStream:
     ) -> list[_Element]:
         """Parse the next JSON value as a list, and return its elements converted by the callbacks.
 
-        For speed, the regular expression `some` guesses where a batch of complete elements ends;
-        its first group is the batch. `read_some` converts the batch's text, passed as a JSON list,
-        and returns None if it cannot. In that case `read_one` is called with each parsed element
-        and its index.
+        For speed, elements are converted in batches where possible.
+
+        - `some`: a pattern whose first group matches what is probably a batch of complete elements.
+        - `read_some`: converts the text of a batch, a JSON list, or returns None to decline.
+        - `read_one`: the fallback, which converts one parsed element and is also passed its index.
         """
         found: list[_Element] = []
         self._take("[", "Expecting value")

@@ -39,9 +39,15 @@ def fetch_keyspace_id(urls: str, name: str, tls: Tls | None = None) -> int:
                 "the response contains no keyspace ID, so the server is probably not PD"
             )
         if not 0 <= number <= MAX_KEYSPACE_ID:
-            raise ValueError(f"the response contains the invalid keyspace ID {number}")
+            raise ValueError(
+                f"the response contains the invalid keyspace ID {number}; PD's keyspace IDs "
+                f"range from 0 to {MAX_KEYSPACE_ID}"
+            )
         if fields.get("name", name) != name:
-            raise ValueError("the response describes a different keyspace")
+            raise ValueError(
+                "the response describes a different keyspace than the one that was requested "
+                "from PD"
+            )
         return number
 
     try:

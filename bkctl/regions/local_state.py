@@ -92,7 +92,8 @@ def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region
         state, region = parse_region_local_state(value)
         if region.id != region_id:
             raise CorruptionError(
-                f"the record describes Region {region.id}, but is stored under another Region's key"
+                f"the record describes Region {region.id}, but is stored under another Region's "
+                "key, so the store's Region metadata is inconsistent"
             )
     except CorruptionError as e:
         raise corrupt_record_error(region_id, e) from None
@@ -143,7 +144,9 @@ def _read_region(message: metapb_pb2.Region) -> Region:
     if message.id == 0:
         raise CorruptionError("the Region in the RegionLocalState record has no ID")
     if message.end_key and message.start_key >= message.end_key:
-        raise CorruptionError("the Region's end_key is not after start_key")
+        raise CorruptionError(
+            "the Region's end_key is not after start_key, so its key range is invalid"
+        )
     epoch = RegionEpoch(message.region_epoch.conf_ver, message.region_epoch.version)
     peers = tuple(_read_peer(peer) for peer in message.peers)
     return Region(message.id, message.start_key, message.end_key, epoch, peers)

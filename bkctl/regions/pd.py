@@ -123,7 +123,8 @@ def _from_tikv_ctl(info: object) -> object:
 def _region_list(stream: JsonStream, source: str) -> list[Region]:
     if stream.peek() != "[":
         raise RegionMapError(
-            f"{source}: regions: {_describe_value(stream.value())} is not a list; {_ADVICE}"
+            f"{source}: regions: {_describe_value(stream.value())} is not a list, but this JSON "
+            f"field must list the Regions; {_ADVICE}"
         )
     reader = RegionReader(source)
     return stream.elements(_REGIONS, reader.many, reader.one)
@@ -238,7 +239,11 @@ class RegionReader:
             return None
 
     def one(self, value: object, index: int) -> Region:
-        """Convert the JSON value at `index` of its list to a Region, or raise RegionMapError."""
+        """Convert one parsed element of PD's JSON list of Regions to a Region.
+
+        Raise RegionMapError if it is invalid. The message names the Region by its ID or, failing
+        that, by `index`, its position in the list.
+        """
         try:
             return next(self._regions([msgspec.convert(_with_numbers(value), _Entry)]))
         except msgspec.ValidationError as e:
@@ -259,12 +264,17 @@ class RegionReader:
             leader = entry.leader
             start_key, end_key = key("start_key", entry.start_key), key("end_key", entry.end_key)
             if end_key and start_key >= end_key:
-                raise ValueError("end_key: is not after start_key")
+                raise ValueError(
+                    "end_key: is not after start_key, so the Region's key range is invalid"
+                )
             packed = [pack(peer.id, peer.store_id, peer.flags()) for peer in entry.peers or ()]
             led_by: Peer | None = None
             if leader is not None and (leader.id or leader.store_id):
                 if not (leader.id and leader.store_id):
-                    raise ValueError(f"leader.{'store_id' if leader.id else 'id'}: is missing")
+                    raise ValueError(
+                        f"leader.{'store_id' if leader.id else 'id'}: is missing; a Region's "
+                        "leader needs both a peer ID and a store ID"
+                    )
                 led_by = Peers.peer_of(leader.id, leader.store_id, leader.flags())
             yield Region(
                 entry.id,

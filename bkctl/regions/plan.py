@@ -26,14 +26,17 @@ _BATCH = 1024
 class BackupRange(msgspec.Struct, frozen=True, gc=False):
     """The key range [start, end) of one Region that a backup reads.
 
-    `start_key` and `end_key` are encoded as in the Region map, and are known to be decodable. An
-    empty key means unbounded. `view` is the index of the store to read from, if there are several.
-    `as_of` identifies the state of the replica that is read, and may be empty.
+    - `start_key`, `end_key`: encoded as in the Region map, and known to be decodable. An empty
+      key means unbounded.
+    - `view`: the position of the store to read from in the list of stores, if there are several.
+    - `as_of`: identifies the state of the replica that is read; may be empty.
 
-    The other fields apply to incremental backups. `takes_all` means that the backup chain does not
-    cover the range, so it is read in full. `is_compared` means that timestamps do not show what
-    changed, so the range is compared with the chain. `content` is the hash of the range's RawKV
-    data in the chain, or empty if unknown.
+    The other fields apply to incremental backups:
+
+    - `takes_all`: whether the range is read in full, because the earlier backups do not cover it.
+    - `is_compared`: whether the range is compared with the earlier backups, because timestamps
+      do not show what changed.
+    - `content`: the hash of the range's RawKV data in the earlier backups, or empty if unknown.
     """
 
     region: Region
@@ -68,10 +71,12 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
 
 
 class Plan(Struct, frozen=True):
-    """A backup's ranges in key order, with the skipped Regions and the gaps in its key range.
+    """The plan of a backup: the key ranges that it reads, and those that it does not.
 
-    A gap is a key range that no Region of the map covers; a Region that is skipped because its
-    leader is on another store is not a gap. `unchanged` are ranges that need not be read.
+    - `ranges`: the ranges to read, in key order.
+    - `skipped`: the Regions that are not read, for example because another store leads them.
+    - `gaps`: the key ranges that no Region of the map covers. A skipped Region is not a gap.
+    - `unchanged`: the ranges that need not be read, because they have not changed.
     """
 
     ranges: tuple[BackupRange, ...]
@@ -118,10 +123,10 @@ class RegionWalker:
         return self._finished
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """Return up to `limit` (at least 1) further ranges, or an empty list at the end.
+        """Return the key ranges of the next Regions to back up, or an empty list at the end.
 
-        Raise RegionMapError if a Region's keys are not encoded as the mode (RawKV or transactional)
-        requires.
+        At most `limit` ranges are returned, but at least one if any remain. Raise RegionMapError if
+        a Region's keys are not encoded as the backup mode (RawKV or transactional) requires.
         """
         if self._finished:
             return []
@@ -247,9 +252,10 @@ def _led_elsewhere(leader_store: int) -> str:
 
 
 def _check_keys(region: Region, is_raw: bool, checked: bytes | None = None) -> None:
-    """Raise RegionMapError unless both keys of a Region are encoded as the mode requires.
+    """Raise RegionMapError unless a Region's start and end key can be decoded to raw user keys.
 
-    A start key equal to `checked` is not checked again.
+    Keys must be memcomparable unless `is_raw` is set. `checked` is a key that is known to be valid,
+    usually the previous Region's end key; a start key equal to it is not checked again.
     """
     if region.start_key != checked:
         _check_key(region.id, "start_key", region.start_key, is_raw)

@@ -39,7 +39,10 @@ class Peers(Sequence[Peer]):
     WITNESS = 0x80
 
     def __init__(self, packed: bytes) -> None:
-        """Create the sequence from bytes that hold one packed `ENTRY` record per peer."""
+        """Create the sequence from `packed`, which holds each peer's ID, store ID and flags byte.
+
+        The class attribute `ENTRY` defines the binary layout of one peer.
+        """
         self._packed = packed
 
     @classmethod

@@ -110,7 +110,10 @@ class RegionMap:
         return position
 
     def gaps(self, start_key: bytes, end_key: bytes) -> list[Gap]:
-        """Return the gaps in a range of encoded keys, in order; an empty end means unbounded."""
+        """Return the parts of [start_key, end_key) that no Region covers, in key order.
+
+        The keys are encoded, and an empty end key means unbounded.
+        """
         gaps: list[Gap] = []
         covered_to = start_key
         for region in self.within(start_key, end_key):

@@ -115,9 +115,16 @@ def _results_from_splits_and_merges(
     old: Mapping[int, Region],
     tombstones: Sequence[Region],
 ) -> bool:
-    """Return whether splits and merges alone explain how a store's Region differs from the map.
+    """Return whether splits and merges alone explain how a store's Region differs from the Region
+    map.
 
-    All Regions involved must have been led by this store.
+    If so, the store's record can replace the map's entries. All Regions involved must have been led
+    by this store.
+
+    - `record`: the Region as the store records it.
+    - `mapped`: the Regions of the map that overlap it.
+    - `old`: by ID, the map's outdated Regions that this store leads.
+    - `tombstones`: the Regions whose replicas the store has removed.
     """
     if not mapped or any(each.id not in old for each in mapped):
         return False

@@ -1,6 +1,6 @@
-"""What the model's raft logs hold: commands, as values and as the bytes that TiKV writes for them.
+"""The Raft commands of the cluster model, as Python values and as the bytes that TiKV writes.
 
-And what stores write down of a region. The code that is tested reads it as bytes only.
+It also encodes the stores' Region records. The code under test sees only the bytes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Judges by the model what bkctl made of its stores; knows nothing of how bkctl chooses.
+"""Checks bkctl's replica selection against the cluster model, without using bkctl's own logic.
 
-What is taken must have all that was decided; what is refused must be so with a reason.
+A selected replica must have all committed writes, and every refusal must be justified.
 """
 
 from __future__ import annotations

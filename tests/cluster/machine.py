@@ -1,4 +1,4 @@
-"""The model's stores and replicas, and what an applied entry makes of them."""
+"""The stores and replicas of the cluster model, and how applying a Raft entry changes them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A cluster of the tests' own: stores that elect, replicate, commit, apply, split, merge and move.
+"""Simulates a cluster whose stores elect, replicate, commit, apply, split, merge and move Regions.
 
-It plays raft as TiKV does, a step at a time, with stores that are down and messages that are lost.
-What is committed is applied to `truth` at once; followers and kv stores lag behind. Leaders that
-were voted out go on proposing until they hear of it.
+It runs Raft step by step as TiKV does, with store failures and lost messages. Committed entries are
+applied to `truth` immediately, while followers and KV stores lag. A deposed leader keeps proposing
+until it learns of the new term.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The model's stores after a loss of power: as directories, and as bkctl's election sees them.
+"""The simulated stores after a power failure, as directories and as input to replica selection.
 
-Each raft log is whole, each kv store falls back to some moment behind its last sync, and a commit
-index is written down late. `Led` stands in for `bkctl.cluster.raft_apply.replayer.RaftReplayer`:
-what a helper process does for that, it does here, on a kv store in memory.
+Each Raft log is complete, each KV store reverts to some point after its last sync, and commit
+indexes are persisted late. `Led` replaces `bkctl.cluster.raft_apply.replayer.RaftReplayer`, using
+an in-memory KV store instead of a subprocess.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Backups of a store whose regions have changed since PD's map of them was made."""
+"""Tests backups of a store whose Regions changed after the Region map was fetched from PD."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def back_up(store: Path, repository: Path, *given: object) -> Outcome:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 4])
-def test_a_split_is_read_whenever_pd_tells_of_it(store: Path, tmp_path: Path, count: int) -> None:
+def test_split_is_backed_up_whenever_pd_reports_it(store: Path, tmp_path: Path, count: int) -> None:
     with serving([[WHOLE]] * count + [[LEFT, RIGHT]]) as server:
         done = back_up(store, tmp_path / "repo", "--region-map", "pd", "--pd", server.address)
     assert done.code == 0, done.stderr
@@ -105,7 +105,7 @@ def test_a_split_is_read_whenever_pd_tells_of_it(store: Path, tmp_path: Path, co
 
 
 @pytest.mark.thorough
-def test_what_moved_away_is_left_out_and_then_not_covered(store: Path, tmp_path: Path) -> None:
+def test_region_that_moved_away_is_skipped_and_not_covered(store: Path, tmp_path: Path) -> None:
     with serving([[WHOLE], [WHOLE], [LEFT, MOVED]]) as server:
         given = ("--region-map", "pd", "--pd", server.address)
         done = back_up(store, tmp_path / "repo", *given)
@@ -153,13 +153,13 @@ def test_a_map_in_a_pipe_is_read_once(store: Path, tmp_path: Path) -> None:
     assert (done.code, done.document["ranges"]["total"]) == (0, 2), done.stderr
 
 
-def test_pd_is_to_be_named(store: Path, tmp_path: Path) -> None:
+def test_pd_address_is_required(store: Path, tmp_path: Path) -> None:
     done = back_up(store, tmp_path / "repo", "--region-map", "pd")
     assert done.code == 2
     assert "--region-map pd reads the Regions from PD; specify --pd URL" in done.stderr
 
 
-def test_a_range_is_tried_again_as_it_is_read_now() -> None:
+def test_range_is_retried_with_its_current_region() -> None:
     whole = BackupRange(WHOLE, KEYS[3], b"", False, takes_all=True)
     now = [BackupRange(LEFT, b"", CUT, False), BackupRange(RIGHT, CUT, b"", False)]
     parts = pieces_of(whole, now)

@@ -35,9 +35,7 @@ def two_of_five(folder: Path) -> list[Left]:
 
 
 @pytest.mark.parametrize("seed", some(13, soak=(6, 20, 27)))
-def test_the_clusters_regions_are_told_once_and_as_they_are_chosen(
-    tmp_path: Path, seed: int
-) -> None:
+def test_each_region_is_listed_once_with_its_selected_replica(tmp_path: Path, seed: int) -> None:
     played = play(seed, tmp_path)
     choices, chosen, _ = elect(played.lefts)
     document: dict[str, list[dict[str, Any]]] = regions(played.lefts, "--json").document
@@ -65,7 +63,7 @@ def test_the_clusters_regions_are_told_once_and_as_they_are_chosen(
     assert {each["region_id"] for each in document["skipped"]} == left_out
 
 
-def test_what_has_no_majority_is_told_and_refused_unless_that_is_allowed(tmp_path: Path) -> None:
+def test_region_without_a_quorum_is_reported_and_refused_unless_allowed(tmp_path: Path) -> None:
     paths = [write_rocksdb(each) for each in two_of_five(tmp_path)]
     found = regions(paths)
     assert found.code == 0
@@ -80,7 +78,7 @@ def test_what_has_no_majority_is_told_and_refused_unless_that_is_allowed(tmp_pat
     assert "missing: store 2, 4" in shown
 
 
-def test_keys_that_nobody_has_are_gaps(tmp_path: Path) -> None:
+def test_keys_on_no_store_are_gaps(tmp_path: Path) -> None:
     split = Split(KEYS[12], 9, (11, 12, 13), False)
     region = region_of(*VOTERS)
     lefts = [
@@ -98,7 +96,7 @@ def test_keys_that_nobody_has_are_gaps(tmp_path: Path) -> None:
     ]
 
 
-def test_a_skipped_region_is_no_gap_and_a_gap_is_told(tmp_path: Path) -> None:
+def test_gaps_are_reported_and_exclude_skipped_regions(tmp_path: Path) -> None:
     half = region_of(*VOTERS)
     half = type(half)(2, b"", KEYS[12], 1, 1, half.peers)
     lefts = [left_of(tmp_path, number, half, [(6, None)], state="applying") for number in (1, 2, 3)]
@@ -124,7 +122,7 @@ def test_options_of_one_store_are_refused_with_several(tmp_path: Path) -> None:
     assert regions([paths[0], paths[0]]).code == 2
 
 
-def test_a_pattern_stands_for_all_stores_of_a_real_cluster(tmp_path: Path) -> None:
+def test_glob_pattern_selects_all_stores_of_a_real_cluster(tmp_path: Path) -> None:
     first = unpack("dead3", tmp_path)[0]
     document = bkctl("regions", "--db", f"{first.parent}/tikv*", "--json").document
     assert [each["region_id"] for each in document["regions"]] == [28, 32, 24, 10, 12, 4]

@@ -1,4 +1,4 @@
-"""Choosing among replicas: each case by itself."""
+"""Tests the rules for selecting a Region's replica, one case at a time."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def store_of(choice: Choice, stores: dict[int, list[ReplicaStatus]]) -> int | No
     return None if choice.best is None else [*stores][choice.best.number]
 
 
-def test_the_newest_log_of_a_majority_counts() -> None:
+def test_newest_log_of_a_quorum_is_selected() -> None:
     stores = {1: [replica_status((6, 20))], 3: [replica_status((7, 9))]}
     choice = chosen(stores)
     assert store_of(choice, stores) == 3
     assert (choice.has_majority, choice.unfit, choice.decided) == (True, "", (1,))
 
 
-def test_logs_of_one_term_are_all_decided() -> None:
+def test_logs_with_the_newest_term_all_count_as_committed() -> None:
     stores = {
         1: [replica_status((7, 20))],
         2: [replica_status((7, 9))],
@@ -78,7 +78,7 @@ def test_logs_of_one_term_are_all_decided() -> None:
     assert sorted(choice.decided) == [0, 1]
 
 
-def test_fewer_than_a_majority_are_told() -> None:
+def test_missing_quorum_is_reported() -> None:
     choice = chosen({2: [replica_status()]})
     assert choice.lacking == (
         "no Raft quorum: 1 of the Region's 3 voters are available, fewer than a majority; "
@@ -86,18 +86,18 @@ def test_fewer_than_a_majority_are_told() -> None:
     )
 
 
-def test_half_is_no_majority() -> None:
+def test_half_of_the_voters_is_not_a_quorum() -> None:
     assert not chosen({1: [replica_status(voters=(1, 2))]}).has_majority
 
 
-def test_while_peers_change_jointly_both_majorities_are_needed() -> None:
+def test_joint_consensus_needs_both_quorums() -> None:
     joint: dict[str, Any] = {"voters": (3, 4, 5), "outgoing": THREE}
     assert chosen({n: [replica_status(**joint)] for n in (1, 3, 4)}).has_majority
     assert not chosen({n: [replica_status(**joint)] for n in (1, 2, 3)}).has_majority
     assert not chosen({n: [replica_status(**joint)] for n in (3, 4, 5)}).has_majority
 
 
-def test_learners_have_no_say() -> None:
+def test_learners_do_not_count_toward_the_quorum() -> None:
     stores = {
         1: [replica_status((6, 10))],
         2: [replica_status((6, 11))],
@@ -117,12 +117,12 @@ def test_a_witness_with_the_newest_log_has_nothing_to_read() -> None:
     assert (store_of(choice, stores), choice.unfit) == (1, "")
 
 
-def test_a_newest_log_that_waits_for_its_data_is_none_to_read() -> None:
+def test_newest_replica_is_unreadable_while_it_waits_for_its_data() -> None:
     choice = chosen({1: [replica_status((7, 10))], 2: [replica_status((7, 11), state="applying")]})
     assert "is waiting for its data" in choice.unfit
 
 
-def test_a_region_that_was_merged_away_is_gone() -> None:
+def test_merged_region_is_omitted() -> None:
     merged = gone(version=4, conf_ver=2, merge_target=(9, 3))
     stale = replica_status((6, 99), version=3)
     assert choose_of({1: [merged], 2: [stale], 3: [stale]}) == {}
@@ -130,14 +130,14 @@ def test_a_region_that_was_merged_away_is_gone() -> None:
     assert choose_of({2: [merging], 1: [merged], 3: [merging]}) == {}
 
 
-def test_a_stale_replica_does_not_count_once_others_know_newer_peers() -> None:
+def test_stale_replica_is_ignored_if_others_have_newer_membership() -> None:
     removed = gone(conf_ver=5, role="none", voters=(4, 5, 6))
     choice = chosen({1: [removed], 2: [removed], 3: [replica_status()]})
     assert choice.best is None
     assert not choice.has_majority
 
 
-def test_a_replica_that_was_removed_has_taken_its_log_with_it() -> None:
+def test_removed_replica_does_not_count_toward_the_quorum() -> None:
     # Removed before they heard why: by their records they still vote.
     removed = gone(conf_ver=1)
     choice = chosen({1: [removed], 2: [removed], 3: [replica_status(version=2)]})
@@ -147,7 +147,7 @@ def test_a_replica_that_was_removed_has_taken_its_log_with_it() -> None:
     )
 
 
-def test_a_peer_that_is_not_made_yet_has_an_empty_log_at_hand() -> None:
+def test_peer_not_yet_created_counts_as_available_with_an_empty_log() -> None:
     ids = ((1, 1), (2, 22), (3, 3))
     now = replica_status(conf_ver=5, peer_ids=ids)
     # The one before it was removed, be it by its own log or not.
@@ -165,16 +165,16 @@ def test_a_removed_replica_with_the_newest_record_does_not_end_the_region() -> N
     assert choice.has_majority
 
 
-def test_a_region_that_only_logs_know_is_left_to_a_split() -> None:
+def test_region_that_is_only_in_raft_logs_is_not_selected() -> None:
     assert choose_of({1: [ABSENT], 2: [ABSENT]}) == {}
 
 
-def test_of_equal_logs_one_with_data_counts_then_the_first() -> None:
+def test_equal_logs_prefer_a_replica_with_data_then_the_first_store() -> None:
     stores = {1: [replica_status(state="applying")], 2: [replica_status()], 3: [replica_status()]}
     assert store_of(chosen(stores), stores) == 2
 
 
-def test_a_store_in_trouble_is_not_at_hand() -> None:
+def test_replica_with_a_replay_error_is_unavailable() -> None:
     trouble = replica_status((9, 9), trouble="may lose data")
     stores = {1: [replica_status()], 2: [trouble], 3: [replica_status((6, 11))]}
     choice = chosen(stores)
@@ -186,13 +186,13 @@ def test_a_store_in_trouble_is_not_at_hand() -> None:
 MERGING: dict[str, Any] = {"state": "merging", "version": 4, "conf_ver": 2, "merge_target": (9, 3)}
 
 
-def test_a_region_to_be_merged_counts_if_the_other_is_as_it_was() -> None:
+def test_merging_region_is_read_if_its_target_is_unchanged() -> None:
     target = replica_status(region_id=9, version=3)
     pair = [replica_status(**MERGING), target]
     assert chosen({1: pair, 2: pair}).unfit == ""
 
 
-def test_a_region_to_be_merged_into_an_unknown_one_may_be_merged() -> None:
+def test_merging_region_with_an_unknown_target_may_be_merged() -> None:
     source = replica_status(**MERGING)
     elsewhere = replica_status(region_id=9, version=3, voters=(3, 4, 5))
     for others in ([], [elsewhere], [gone(region_id=9, version=3)]):
@@ -202,7 +202,7 @@ def test_a_region_to_be_merged_into_an_unknown_one_may_be_merged() -> None:
         assert choose_of(stores, allow_minority=True)[2].unfit == ""
 
 
-def test_a_region_may_be_merged_if_the_other_changed_where_it_is_not() -> None:
+def test_region_may_be_merged_if_its_target_changed_on_a_store_without_it() -> None:
     moved = replica_status(region_id=9, version=7, voters=(4, 5, 6))
     source = replica_status(**MERGING)
     stores = {1: [source], 2: [source], 4: [moved], 5: [moved]}
@@ -213,7 +213,7 @@ def test_a_region_may_be_merged_if_the_other_changed_where_it_is_not() -> None:
     assert chosen(stores).unfit == ""
 
 
-def test_what_may_be_merged_takes_along_what_was_to_be_merged_into_it() -> None:
+def test_merge_uncertainty_propagates_along_a_chain_of_merges() -> None:
     first = replica_status(**MERGING)
     second = replica_status(region_id=9, state="merging", version=3, merge_target=(11, 2))
     found = choose_of({1: [first, second], 2: [first, second]})

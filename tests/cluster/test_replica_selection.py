@@ -1,4 +1,4 @@
-"""Elections among stores that were made for one case each."""
+"""Tests replica selection together with Raft log replay, on stores built for each case."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def promote(peer: Peer) -> Change:
     return Change((("add", peer),))
 
 
-def test_a_replica_that_waits_for_its_data_has_a_log_to_the_end(tmp_path: Path) -> None:
+def test_replica_waiting_for_its_data_reports_its_entire_log(tmp_path: Path) -> None:
     learner = Peer(4, 4, "learner")
     region = region_of(Peer(1, 1), Peer(2, 2), learner)
     lefts = [
@@ -72,7 +72,7 @@ def test_a_replica_that_waits_for_its_data_has_a_log_to_the_end(tmp_path: Path) 
     assert regions.region_map.regions == ()
 
 
-def test_a_log_decides_only_up_to_a_change_of_peers(tmp_path: Path) -> None:
+def test_selection_is_valid_only_up_to_a_membership_change(tmp_path: Path) -> None:
     fourth, fifth = Peer(4, 4, "learner"), Peer(5, 5, "learner")
     region = region_of(*VOTERS, fourth, fifth)
     common = [(6, None), (6, promote(fourth)), (6, promote(fifth))]
@@ -90,7 +90,7 @@ def test_a_log_decides_only_up_to_a_change_of_peers(tmp_path: Path) -> None:
     assert not any(region_id == 9 for region_id in regions.numbers)
 
 
-def test_a_replica_that_its_own_log_removes_is_no_contradiction(tmp_path: Path) -> None:
+def test_replica_removed_by_its_own_log_is_not_an_error(tmp_path: Path) -> None:
     learner = Peer(4, 4, "learner")
     region = region_of(*VOTERS, learner)
     common = [(6, None), (6, promote(learner)), (6, Change((("remove", VOTERS[0]),)))]

@@ -1,6 +1,6 @@
-"""Clusters that were cut off at any moment: what is taken has all that was decided, or is refused.
+"""Tests replica selection on simulated clusters that were stopped at random moments.
 
-The verdicts are the model's own (`judge`).
+Each Region must have all committed writes or be refused. The module `judge` checks this.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def taken_of(regions: ClusterRegions, views: Sequence[_Records]) -> list[Taken]:
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_what_is_taken_has_all_that_was_decided(tmp_path: Path, part: int) -> None:
+def test_selected_replicas_have_all_committed_writes(tmp_path: Path, part: int) -> None:
     reasons: Counter[str] = Counter()
     for seed in range(part, ROUNDS, PARTS):
         folder = tmp_path / str(seed)
@@ -96,7 +96,7 @@ def _check_minority(played: Round, sure: Sequence[Taken]) -> None:
 
 
 @pytest.mark.parametrize("seed", [13])
-def test_directories_are_read_alike(tmp_path: Path, seed: int) -> None:
+def test_stores_on_disk_are_read_like_stores_in_memory(tmp_path: Path, seed: int) -> None:
     played = play(seed, tmp_path)
     choices, regions, views = elect(played.lefts)
     options = [SourceOptions(write_rocksdb(left)) for left in played.lefts]
@@ -115,7 +115,7 @@ def test_directories_are_read_alike(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [6, 13])
-def test_a_backup_has_the_last_values_or_is_none(tmp_path: Path, seed: int) -> None:
+def test_backup_has_the_latest_values_or_fails(tmp_path: Path, seed: int) -> None:
     played = play(seed, tmp_path)
     _, regions, views = elect(played.lefts)
     verdict = judge(played.cluster, played.lefts, taken_of(regions, views))

@@ -1,4 +1,4 @@
-"""A backup compared with several stores: each region with the one that counts for it."""
+"""Tests verifying a backup against several stores, using each Region's selected replica."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def verify(repository: Path, paths: list[Path], *, allow_minority: bool = False)
 
 
 @pytest.mark.parametrize("seed", some(8, soak=(0, 1, 10)))
-def test_a_backup_of_several_stores_is_what_they_say(tmp_path: Path, seed: int) -> None:
+def test_backup_of_several_stores_matches_the_stores(tmp_path: Path, seed: int) -> None:
     """And of fewer of them, none differs that a majority of voters is available of."""
     played = play(seed, tmp_path)
     first, *others = paths = [write_rocksdb(left) for left in played.lefts]
@@ -71,7 +71,7 @@ def test_a_backup_of_several_stores_is_what_they_say(tmp_path: Path, seed: int) 
 
 
 @pytest.mark.parametrize("seed", some(0, soak=(8,)))
-def test_a_chain_of_several_stores_is_what_they_say(seed: int, tmp_path: Path) -> None:
+def test_backup_chain_of_several_stores_matches_the_stores(seed: int, tmp_path: Path) -> None:
     played = play(seed, tmp_path)
     first, *others = paths = [write_rocksdb(left) for left in played.lefts]
     end_ts = played.cluster.ts
@@ -137,7 +137,7 @@ def test_a_real_cluster(tmp_path: Path) -> None:
     assert (done.code, done.document["status"]) == (5, "differs")
 
 
-def test_options_that_do_not_go_together(tmp_path: Path) -> None:
+def test_incompatible_options_are_refused(tmp_path: Path) -> None:
     stores = [tmp_path / "a", tmp_path / "b"]
     done = real(tmp_path, stores, "--region-map", "none")
     assert done.code == 2
@@ -153,7 +153,7 @@ def test_options_that_do_not_go_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_raw", [True, False])
-def test_each_key_of_a_segment_is_in_one_part_of_its_regions_store(is_raw: bool) -> None:
+def test_each_key_is_assigned_once_to_its_regions_store(is_raw: bool) -> None:
     for seed in range(300):
         _check_parts(seed, is_raw)
 

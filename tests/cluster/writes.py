@@ -1,4 +1,4 @@
-"""What the clients of the model write: versions of a few keys, as transactions leave them."""
+"""Generates the transactional writes of the cluster model's clients: versions of a few keys."""
 
 from __future__ import annotations
 

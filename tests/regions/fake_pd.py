@@ -1,4 +1,4 @@
-"""A PD on loopback that answers well, badly, by the byte, or not at all."""
+"""A fake PD on loopback that responds correctly, incorrectly, byte by byte, or not at all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Regions and maps of them for the tests of this folder."""
+"""Builds Regions and Region maps for the tests in this directory."""
 
 from hypothesis import strategies as st
 

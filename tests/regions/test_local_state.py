@@ -41,7 +41,7 @@ REGIONS = st.builds(
 
 @pytest.mark.thorough
 @given(st.sampled_from(PeerState), REGIONS)
-def test_what_is_encoded_parses_to_the_same(state: PeerState, encoded: Region) -> None:
+def test_encoded_records_round_trip(state: PeerState, encoded: Region) -> None:
     assert parse_region_local_state(encode_region_local_state(state, encoded)) == (state, encoded)
 
 
@@ -76,25 +76,25 @@ def test_unknown_fields_of_every_kind_are_skipped() -> None:
         ("ff" * 11, "truncated or corrupt"),
     ],
 )
-def test_damaged_records_are_corruption(value: str, reason: str) -> None:
+def test_corrupt_records_are_corruption(value: str, reason: str) -> None:
     with pytest.raises(CorruptionError, match=reason):
         parse_region_local_state(bytes.fromhex(value))
 
 
 @pytest.mark.parametrize("size", range(len(WRITTEN_BY_TIKV)))
-def test_a_record_cut_anywhere_is_corruption(size: int) -> None:
+def test_a_record_truncated_anywhere_is_corruption(size: int) -> None:
     with pytest.raises(CorruptionError):
         parse_region_local_state(WRITTEN_BY_TIKV[:size])
 
 
 @given(st.binary(max_size=40), st.integers(0, len(WRITTEN_BY_TIKV)))
-def test_no_bytes_give_anything_but_a_region_or_corruption(junk: bytes, at: int) -> None:
+def test_any_bytes_give_a_region_or_a_corruption_error(junk: bytes, at: int) -> None:
     for value in (junk, WRITTEN_BY_TIKV[:at] + junk + WRITTEN_BY_TIKV[at:]):
         with contextlib.suppress(CorruptionError):
             parse_region_local_state(value)
 
 
-def test_keys_name_their_region() -> None:
+def test_region_id_is_parsed_from_its_state_key() -> None:
     assert region_state_key(6).hex() == "0103000000000000000601"
     assert parse_region_state_key(region_state_key((1 << 64) - 1)) == (1 << 64) - 1
 
@@ -112,7 +112,7 @@ def test_keys_name_their_region() -> None:
         "7a03000000000000000601",
     ],
 )
-def test_other_keys_name_none(key: str) -> None:
+def test_other_keys_have_no_region_id(key: str) -> None:
     assert parse_region_state_key(bytes.fromhex(key)) is None
 
 
@@ -137,7 +137,7 @@ def test_a_store_lists_the_regions_it_holds_without_leaders() -> None:
     assert local.skipped == []
 
 
-def test_regions_without_whole_data_here_are_skipped_with_the_reason() -> None:
+def test_regions_without_complete_data_are_skipped_with_the_reason() -> None:
     witness = region(9, b"", b"", peers=(Peer(1, 1, "Voter", True), ON_STORE_4))
     records = [
         record(PeerState.TOMBSTONE, region(2, b"", b"")),
@@ -154,7 +154,7 @@ def test_regions_without_whole_data_here_are_skipped_with_the_reason() -> None:
     assert load_regions(records, store_id=None).regions == [witness]
 
 
-def test_a_damaged_record_is_named_by_its_region() -> None:
+def test_a_corrupt_record_is_named_by_its_region() -> None:
     with pytest.raises(CorruptionError, match=r"record of Region 5 .*truncated"):
         load_regions([(region_state_key(5), b"\x12\x05")], store_id=1)
 

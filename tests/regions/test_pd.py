@@ -92,7 +92,7 @@ def test_a_role_may_be_a_name_a_number_or_missing(fields: dict[str, object], rol
         json.dumps([MINIMAL], indent=2).encode("utf-16"),
     ],
 )
-def test_a_bare_list_and_a_byte_order_mark_are_taken(text: str | bytes) -> None:
+def test_bare_list_and_byte_order_mark_are_accepted(text: str | bytes) -> None:
     assert [region.id for region in pd.parse(text, "map.json")] == [2]
 
 
@@ -104,7 +104,7 @@ def test_duplicates_and_order_are_left_to_the_region_map() -> None:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=100))
 @given(REGION_LISTS)
-def test_what_is_dumped_parses_to_the_same(regions: list[Region]) -> None:
+def test_dumped_regions_round_trip(regions: list[Region]) -> None:
     text = pd.dump(regions)
     assert pd.parse(text, "dump") == regions
     assert json.loads(text)["count"] == len(regions)
@@ -160,7 +160,7 @@ def test_a_bad_field_is_named_with_its_region(changes: dict[str, object], field:
 
 
 @pytest.mark.parametrize("field", ["id", "start_key", "end_key", "epoch"])
-def test_a_field_that_must_be_there_is_missed(field: str) -> None:
+def test_missing_required_field_is_reported(field: str) -> None:
     entry = {name: value for name, value in MINIMAL.items() if name != field}
     with pytest.raises(RegionMapError, match=f"{field}: is missing"):
         pd.parse(json.dumps([entry]), "map.json")
@@ -192,7 +192,7 @@ def test_a_field_that_must_be_there_is_missed(field: str) -> None:
         b"\x00" * 64,
     ],
 )
-def test_what_is_no_region_map_is_one_line_of_error(text: str | bytes) -> None:
+def test_invalid_region_map_gives_a_one_line_error(text: str | bytes) -> None:
     with pytest.raises(RegionMapError) as caught:
         pd.parse(text, "map.json")
     message = str(caught.value)
@@ -228,14 +228,14 @@ _JSON = st.recursive(
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=100))
 @given(_JSON | st.fixed_dictionaries({"regions": st.lists(_JSON, max_size=2)}))
-def test_no_json_gives_anything_but_regions_or_an_error(document: object) -> None:
+def test_any_json_gives_regions_or_an_error(document: object) -> None:
     assert complaint(document).isprintable()
 
 
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=100))
 @given(st.fixed_dictionaries({}, optional=dict.fromkeys(FULL, _JSON)))
-def test_no_change_of_fields_gives_anything_but_regions_or_an_error(
+def test_any_field_mutation_gives_regions_or_an_error(
     changes: dict[str, object],
 ) -> None:
     assert complaint([{**FULL, **changes}]).isprintable()
@@ -270,7 +270,7 @@ def read_fast(*entries: object) -> list[Region] | None:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=100))
 @given(_CHANGES)
-def test_the_fast_reader_knows_what_the_careful_one_says_or_leaves_it_to_that(
+def test_fast_parser_agrees_with_the_fallback_or_defers_to_it(
     changes: dict[str, object],
 ) -> None:
     entry = json.loads(json.dumps({**FULL, **changes}))
@@ -307,14 +307,14 @@ def test_nearly_all_regions_of_a_map_are_read_fast(
 
 
 @pytest.mark.parametrize("at", [0, 1, 777, 1999])
-def test_a_bad_region_among_many_is_named_by_its_place(at: int) -> None:
+def test_invalid_region_among_many_is_named_by_its_position(at: int) -> None:
     entries = [{**FULL, "id": number} for number in range(1, 2001)]
     entries[at] = {**FULL, "id": 0}
     with pytest.raises(RegionMapError, match=f"region at index {at}: id: 0 is not an integer"):
         pd.parse(json.dumps(entries), "map.json")
 
 
-def test_what_looks_like_the_next_region_in_a_text_is_none() -> None:
+def test_region_like_text_inside_a_string_is_not_a_region() -> None:
     trap = '}, {"start_key": "AA"}, {"start_key": "BB", "id": 7'
     entries = [{**FULL, "id": number, "note": trap} for number in range(1, 2001)]
     for entry in entries:
@@ -329,7 +329,7 @@ def in_pieces(text: str, size: int) -> list[Region]:
 
 
 @given(REGION_LISTS, st.integers(1, 40), st.booleans())
-def test_regions_may_come_in_any_pieces(regions: list[Region], size: int, spaced: bool) -> None:
+def test_input_may_be_split_into_any_chunks(regions: list[Region], size: int, spaced: bool) -> None:
     text = pd.dump(regions)
     if spaced:
         text = json.dumps({"é": [{}, "regions"], **json.loads(text), "z": 1.5}, indent=1)
@@ -337,7 +337,7 @@ def test_regions_may_come_in_any_pieces(regions: list[Region], size: int, spaced
 
 
 @given(st.text('{}[]":,\\ \n1e-taé"regions"', max_size=30), st.integers(1, 7))
-def test_what_is_no_json_is_the_same_error_in_any_pieces(text: str, size: int) -> None:
+def test_invalid_json_gives_the_same_error_for_any_chunking(text: str, size: int) -> None:
     def complaint_in_pieces(size: int) -> str:
         try:
             in_pieces(text, size)
@@ -360,12 +360,12 @@ def test_what_is_no_json_is_the_same_error_in_any_pieces(text: str, size: int) -
     ],
 )
 @pytest.mark.parametrize("size", [1, 5, 100])
-def test_what_is_no_json_is_told_with_its_place(text: str, place: str, size: int) -> None:
+def test_invalid_json_is_reported_with_its_position(text: str, place: str, size: int) -> None:
     with pytest.raises(RegionMapError, match=rf"^map\.json: invalid JSON at {place} \("):
         in_pieces(text, size)
 
 
-def test_a_value_without_end_is_not_kept_whole() -> None:
+def test_unterminated_value_is_not_buffered_entirely() -> None:
     pieces = (b'[{"id": "' if number == 0 else b"x" * (1 << 20) for number in range(1000))
     with pytest.raises(RegionMapError, match="a JSON value is longer than 16 MiB"):
         pd._read(pieces, "map.json")

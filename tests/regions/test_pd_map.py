@@ -1,4 +1,4 @@
-"""The region map as PD serves it, a piece at a time."""
+"""Tests fetching the Region map from PD page by page."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def fetched(told: Callable[[bytes], list[Region]]) -> list[Region]:
         return fetch_regions(server.address)
 
 
-def test_pieces_are_asked_for_until_the_last_region() -> None:
+def test_pages_are_requested_until_the_last_region() -> None:
     def two_from(key: bytes) -> list[Region]:
         return [each for each in REGIONS if not each.end_key or each.end_key > key][:2]
 
@@ -52,16 +52,16 @@ def test_pieces_are_asked_for_until_the_last_region() -> None:
     assert fetched(lambda key: REGIONS) == REGIONS
 
 
-def test_what_is_behind_a_gap_is_left_out_and_a_gap() -> None:
+def test_regions_after_a_gap_are_omitted_and_count_as_a_gap() -> None:
     assert fetched(lambda key: REGIONS[:2] if not key else []) == REGIONS[:2]
 
 
-def test_a_list_that_does_not_go_on_is_an_error() -> None:
+def test_listing_that_does_not_advance_is_an_error() -> None:
     with pytest.raises(UsageError, match="does not end"):
         fetched(lambda key: REGIONS[:1])
 
 
 @pytest.mark.parametrize("content", [b"{}", b"3", b'{"regions": [{"id": 0}]}'])
-def test_what_is_no_list_is_an_error(content: bytes) -> None:
+def test_response_that_is_not_a_region_list_is_an_error(content: bytes) -> None:
     with fake_pd(answering(content)) as server, pytest.raises(UsageError, match="check --pd"):
         fetch_regions(server.address)

@@ -1,4 +1,4 @@
-"""Several PDs, of which some do not answer, or not as they should."""
+"""Tests requests to several PD servers, some of which respond incorrectly or not at all."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_after_a_bad_server_the_next_one_is_asked(kind: str) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", some("drops of a body", soak=("silence", *ALIKE)))
-def test_one_deadline_is_over_all(kind: str) -> None:
+def test_one_deadline_covers_all_servers(kind: str) -> None:
     with fake_pd(BAD[kind]) as first, fake_pd(BAD[kind]) as second:
         begun = time.monotonic()
         with pytest.raises(UsageError) as raised:
@@ -75,7 +75,7 @@ def test_one_deadline_is_over_all(kind: str) -> None:
         assert second.address in told
 
 
-def test_what_a_server_says_of_an_error_is_told() -> None:
+def test_error_text_of_a_server_is_reported() -> None:
     with (
         fake_pd(BAD["error"]) as bad,
         pytest.raises(UsageError, match="HTTP 503: not leader; check --pd"),
@@ -90,7 +90,7 @@ def test_what_a_server_says_of_an_error_is_told() -> None:
         ("ftp://127.0.0.1:1", "is not a URL like http://10.0.0.1:2379"),
     ],
 )
-def test_where_nobody_answers_the_reason_is_told(address: str, told: str) -> None:
+def test_connection_failure_is_reported_with_its_reason(address: str, told: str) -> None:
     with pytest.raises(UsageError) as raised:
         fetch_gc_safe_point(address)
     assert f"{told}; check --pd" in str(raised.value)
@@ -122,12 +122,12 @@ def test_a_keyspace_is_looked_up_by_its_name() -> None:
         (answering(b'{"id": 16777216}'), "invalid keyspace ID 16777216"),
     ],
 )
-def test_another_answer_about_a_keyspace_is_refused(answer: Behaviour, says: str) -> None:
+def test_unexpected_keyspace_response_is_an_error(answer: Behaviour, says: str) -> None:
     with fake_pd(answer) as pd, pytest.raises(UsageError, match=f"--keyspace orders: .*{says}"):
         fetch_keyspace_id(pd.address, "orders")
 
 
 @pytest.mark.parametrize("name", ["a/b", "..", "a b", "", "x" * 65, "ä"])
-def test_what_can_be_no_name_is_not_asked_for(name: str) -> None:
+def test_invalid_keyspace_name_is_not_sent_to_pd(name: str) -> None:
     with pytest.raises(UsageError, match="an ID from 0 to 16777215, or a name"):
         fetch_keyspace_id("127.0.0.1:1", name)

@@ -60,7 +60,7 @@ def test_the_seek_cases_of_tikv(
     assert [(r.raw_start_key, r.raw_end_key) for r in ranges] == expected
 
 
-def test_progress_is_finished_with_its_last_range_not_one_call_later() -> None:
+def test_walker_finishes_with_its_last_range() -> None:
     to_the_window_end = RegionWalker(1, b"", b"2", tikv_map(False), False)
     assert len(to_the_window_end.forward(2)) == 2
     assert to_the_window_end.finished
@@ -69,7 +69,7 @@ def test_progress_is_finished_with_its_last_range_not_one_call_later() -> None:
     assert to_the_last_region.finished
 
 
-def test_progress_learns_of_a_gap_at_the_end_only_by_asking() -> None:
+def test_walker_needs_another_call_to_detect_a_final_gap() -> None:
     progress = RegionWalker(1, b"3", b"6", tikv_map(False), False)
     assert len(progress.forward(5)) == 1
     assert not progress.finished
@@ -89,7 +89,7 @@ def test_a_range_knows_its_raw_encoded_and_data_keys() -> None:
 
 
 @pytest.mark.parametrize(("start_key", "end_key"), [(b"b", b"a"), (b"a", b"a")])
-def test_a_window_that_holds_nothing_is_a_usage_error(start_key: bytes, end_key: bytes) -> None:
+def test_empty_key_range_is_a_usage_error(start_key: bytes, end_key: bytes) -> None:
     with pytest.raises(UsageError, match="not after the start key"):
         make_plan(1, start_key, end_key, whole_key_space(), True)
 
@@ -107,7 +107,7 @@ def test_a_window_that_holds_nothing_is_a_usage_error(start_key: bytes, end_key:
         ((ON_STORE_4, Peer(5, 1, "Voter", True)), None, "witness: holds no data"),
     ],
 )
-def test_only_regions_this_store_leads_or_may_lead_count(
+def test_only_regions_that_this_store_leads_or_may_lead_are_planned(
     peers: tuple[Peer, ...], leader: Peer | None, reason: str | None
 ) -> None:
     regions = RegionMap.build([region(2, b"", b"", peers=peers, leader=leader)])
@@ -118,7 +118,7 @@ def test_only_regions_this_store_leads_or_may_lead_count(
     assert len(make_plan(None, b"", b"", regions, True).ranges) == 1
 
 
-def test_what_is_skipped_and_missing_outside_the_window_is_not_told() -> None:
+def test_skipped_regions_and_gaps_outside_the_key_range_are_not_reported() -> None:
     regions = RegionMap.build(
         [
             region(1, b"", b"b", leader=ON_STORE_4),
@@ -150,7 +150,7 @@ def test_what_is_skipped_and_missing_outside_the_window_is_not_told() -> None:
         (b"", encode(b""), "end_key"),
     ],
 )
-def test_keys_of_another_mode_are_told_when_the_plan_is_made(
+def test_wrongly_encoded_keys_are_reported_during_planning(
     start_key: bytes, end_key: bytes, field: str, leader: Peer
 ) -> None:
     regions = RegionMap.build([region(42, start_key, end_key, leader=leader)])
@@ -182,7 +182,7 @@ def test_the_limit_changes_the_batches_not_the_ranges(
 
 
 @given(REGION_LISTS, STORES, BOUNDS, BOUNDS)
-def test_ranges_are_sorted_disjoint_and_inside_window_and_region(
+def test_ranges_are_sorted_disjoint_and_inside_key_range_and_region(
     regions: list[Region], store_id: int | None, start_key: bytes, end_key: bytes
 ) -> None:
     if not is_before_end(start_key, end_key):
@@ -199,7 +199,7 @@ def test_ranges_are_sorted_disjoint_and_inside_window_and_region(
 
 
 @given(REGION_LISTS, BOUNDS, BOUNDS, st.binary(max_size=3))
-def test_ranges_and_gaps_of_all_stores_cover_the_window_once(
+def test_ranges_and_gaps_of_all_stores_cover_the_key_range_once(
     regions: list[Region], start_key: bytes, end_key: bytes, key: bytes
 ) -> None:
     if not is_before_end(start_key, end_key):

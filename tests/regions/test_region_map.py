@@ -25,7 +25,7 @@ def test_regions_are_sorted_by_start_key() -> None:
     assert built.skipped == ()
 
 
-def test_of_two_that_overlap_the_higher_version_stays_and_the_reason_names_it() -> None:
+def test_higher_version_wins_an_overlap_and_is_named_in_the_reason() -> None:
     before_split = region(2, b"", b"", version=4, conf_ver=5)
     after_split = region(9, b"k", b"", version=5, conf_ver=5)
     built = RegionMap.build([before_split, after_split])
@@ -57,14 +57,14 @@ def test_precedence_is_version_then_conf_ver_then_id(
     assert ids(RegionMap.build([other, one])) == [winner]
 
 
-def test_a_region_dropped_itself_drops_no_other() -> None:
+def test_dropped_region_does_not_displace_others() -> None:
     newest = region(1, b"", b"c", version=3)
     middle = region(2, b"b", b"m", version=2)
     oldest = region(3, b"k", b"", version=1)
     assert ids(RegionMap.build([oldest, middle, newest])) == [1, 3]
 
 
-def test_of_two_entries_of_one_region_the_newer_counts() -> None:
+def test_newer_of_two_entries_for_one_region_is_kept() -> None:
     older, newer = region(7, b"", b"m", version=3), region(7, b"", b"f", version=4)
     built = RegionMap.build([older, newer])
     assert built.regions == (newer,)
@@ -77,7 +77,7 @@ def test_an_old_entry_does_not_come_back_when_its_newer_one_is_overlapped() -> N
     assert ids(RegionMap.build([older, newer, region(8, b"b", b"c", version=5)])) == [8]
 
 
-def test_the_very_same_entry_twice_counts_once() -> None:
+def test_duplicate_entry_is_kept_once() -> None:
     entry = region(7, b"", b"")
     built = RegionMap.build([entry, entry])
     assert built.regions == (entry,)
@@ -100,7 +100,7 @@ def test_the_map_does_not_depend_on_the_order_of_the_listing(
 
 
 @given(REGION_LISTS)
-def test_what_stays_is_disjoint_and_what_goes_lost_against_what_stays(
+def test_kept_regions_are_disjoint_and_outrank_dropped_ones(
     regions: list[Region],
 ) -> None:
     built = RegionMap.build(regions)
@@ -130,7 +130,7 @@ def test_seek_gives_the_regions_that_end_after_the_key(
 
 
 @given(REGION_LISTS, st.binary(max_size=2), st.binary(max_size=2), st.binary(max_size=3))
-def test_a_key_of_the_window_lies_in_one_region_or_one_gap(
+def test_each_key_in_a_range_is_in_one_region_or_one_gap(
     regions: list[Region], start_key: bytes, end_key: bytes, encoded_key: bytes
 ) -> None:
     if not is_before_end(start_key, end_key):
@@ -147,7 +147,7 @@ def test_a_key_of_the_window_lies_in_one_region_or_one_gap(
     assert in_gaps == (1 if in_window and not in_regions else 0)
 
 
-def test_gaps_are_those_of_the_window() -> None:
+def test_gaps_are_limited_to_the_key_range() -> None:
     built = RegionMap.build([region(1, b"b", b"d"), region(2, b"d", b"f"), region(3, b"h", b"m")])
     assert built.gaps(b"", b"") == [Gap(b"", b"b"), Gap(b"f", b"h"), Gap(b"m", b"")]
     assert built.gaps(b"c", b"g") == [Gap(b"f", b"g")]
@@ -157,7 +157,7 @@ def test_gaps_are_those_of_the_window() -> None:
     assert RegionMap.build([]).gaps(b"", b"") == [Gap(b"", b"")]
 
 
-def test_problems_are_what_was_dropped_and_what_is_not_covered() -> None:
+def test_problems_list_dropped_regions_and_gaps() -> None:
     built = RegionMap.build([region(1, b"", b"k", version=2), region(2, b"a", b"")])
     problems = built.problems()
     assert [skipped.region_id for skipped in problems.overlaps] == [2]
@@ -172,7 +172,7 @@ def test_the_whole_key_space_is_one_region_without_peers() -> None:
     assert everything.problems().gaps == ()
 
 
-def test_one_stale_region_over_many_costs_only_itself() -> None:
+def test_stale_region_overlapping_many_is_the_only_one_dropped() -> None:
     many = [
         region(n + 1, n.to_bytes(3, "big") if n else b"", (n + 1).to_bytes(3, "big"), version=2)
         for n in range(3000)

@@ -64,13 +64,13 @@ def test_the_safe_point_is_read(pd: FakePd) -> None:
         (200, b'{"gc_safe_point": true}'),
     ],
 )
-def test_another_answer_is_refused(pd: FakePd, answer: tuple[int, bytes]) -> None:
+def test_unexpected_response_is_an_error(pd: FakePd, answer: tuple[int, bytes]) -> None:
     pd.answer = answer
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*check --pd"):
         fetch_gc_safe_point(f"http://127.0.0.1:{pd.server_port}")
 
 
 @pytest.mark.parametrize("urls", ["http://127.0.0.1:1", "", "http://[", "ftp://x"])
-def test_no_answer_is_refused(urls: str) -> None:
+def test_missing_response_is_an_error(urls: str) -> None:
     with pytest.raises(UsageError, match="check --pd"):
         fetch_gc_safe_point(urls)

@@ -1,4 +1,4 @@
-"""Region maps as people save them: with what stood above and below, or in other words."""
+"""Tests parsing Region maps as users save them: with surrounding text, or in other formats."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def told_by_tikv(region):
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_it_is_read_like_a_clean_one(text, encoding, tmp_path):
+def test_saved_map_variant_is_read_like_a_clean_map(text, encoding, tmp_path):
     path = tmp_path / "regions.json"
     path.write_bytes(text.encode(encoding))
     assert pd.load(path) == REGIONS
@@ -55,7 +55,7 @@ def test_one_region_is_a_map_of_one():
     assert pd.parse(json.dumps(EACH[0]), "map") == REGIONS[:1]
 
 
-def test_tikv_ctl_says_the_same_but_for_leaders():
+def test_tikv_ctl_output_gives_the_same_regions_without_leaders():
     infos = {str(each["id"]): told_by_tikv(each) for each in EACH}
     found = pd.parse(json.dumps({"region_infos": infos}), "map")
     assert [(each.id, each.start_key, each.epoch, each.leader) for each in found] == [
@@ -64,6 +64,6 @@ def test_tikv_ctl_says_the_same_but_for_leaders():
 
 
 @pytest.mark.parametrize("text", [f"{MAP}{MAP}", f"{MAP}]", f"{MAP}\n,", MAP[:-4], "»\n", LOG, ""])
-def test_what_is_cut_or_more_than_one_map_is_none(text):
+def test_truncated_or_concatenated_maps_are_rejected(text):
     with pytest.raises(RegionMapError):
         pd.parse(text, "map")

@@ -90,7 +90,8 @@ def _change_one(
     if kind == eraftpb_pb2.RemoveNode:
         if known is not None and enters_joint and known.role == metapb_pb2.Voter:
             raise RejectedError(
-                "the Raft command removes a voter directly while entering a joint state"
+                "the Raft command removes a voter directly while entering a joint state (a "
+                "membership change of several peers); a voter must first be demoted to a learner"
             )
         _remove(region, known, peer)
         return
@@ -162,16 +163,21 @@ def split(
 
 def _check_split(requests: list[raft_cmdpb_pb2.SplitRequest], region: metapb_pb2.Region) -> None:
     if not requests:
-        raise RejectedError("the split command has no split key")
+        raise RejectedError("the split command has no split key, so the Region cannot be split")
     last_key = region.start_key
     for each in requests:
         if each.split_key <= last_key:
-            raise RejectedError("the split keys are not in ascending order")
+            raise RejectedError(
+                "the Region cannot be split, because the split keys are not in ascending order"
+            )
         if len(each.new_peer_ids) != len(region.peers):
-            raise RejectedError("the split command does not assign an ID to every new peer")
+            raise RejectedError(
+                "the Region cannot be split, because the split command does not assign an ID "
+                "to every new peer"
+            )
         last_key = each.split_key
     if region.end_key and last_key >= region.end_key:
-        raise RejectedError("a split key is outside the Region")
+        raise RejectedError("the Region cannot be split, because a split key is outside the Region")
 
 
 def prepare_merge(replica: Replica, request: _Admin, index: int) -> None:
@@ -203,8 +209,7 @@ def commit_merge(
     if source.state != MERGING or source.region != expected_source:
         raise ContradictionError(
             f"the Raft command merges Region {expected_source.id}, which is not ready for the "
-            "merge on "
-            "this store"
+            "merge on this store"
         )
     region = copy_region(replica.region)
     region.region_epoch.version = max(
@@ -226,7 +231,10 @@ def rollback_merge(replica: Replica, request: _Admin) -> None:
     merge_state = replica.merge_state
     commit_index = request.rollback_merge.commit
     if replica.state != MERGING or merge_state is None or merge_state.commit != commit_index:
-        raise ContradictionError("the Raft command rolls back a merge that the Region is not in")
+        raise ContradictionError(
+            "the Raft command rolls back a merge that the Region is not in: the Region's "
+            "record shows no such pending merge"
+        )
     region = copy_region(replica.region)
     _bump_epoch(region, version=1)
     replica.become(region)
@@ -254,7 +262,9 @@ def switch_witnesses(replica: Replica, request: _Admin) -> None:
         peer = next((peer for peer in region.peers if peer.id == switch.peer_id), None)
         if peer is None or peer.is_witness == switch.is_witness:
             raise RejectedError(
-                "the witness switch names a peer that does not exist or already has that role"
+                "the Raft command cannot turn a peer into a witness (a replica without data) or "
+                "back: the witness switch names a peer that does not exist or already has that "
+                "role"
             )
         peer.is_witness = switch.is_witness
         if own is not None and peer.id == own.id and not switch.is_witness:

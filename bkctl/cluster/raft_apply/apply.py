@@ -40,12 +40,14 @@ _Merge = raft_cmdpb_pb2.CommitMergeRequest
 class ApplyProgress(Struct):
     """The progress of applying one Region's Raft log to the KV store.
 
-    `log_position` holds the replica's initial Raft indexes, or None if there was no log to apply.
-    `trouble` is the error that stopped the replay, if any.
-
-    A merge command carries copies of its source Region's entries. `agreed` is the index up to which
-    these copies are known to match. `through` is the timestamp up to which the replica has all
-    writes, even without its unapplied entries.
+    - `log_position`: the applied, commit and last Raft index before the replay, or None if
+      there was no log to apply.
+    - `entries`, `size`: the number and the total bytes of the entries applied so far.
+    - `trouble`: the error that stopped the replay, if any.
+    - `agreed`: if this Region is merged into another, the last Raft index that was applied from
+      the copies of its entries in the merge command.
+    - `through`: the timestamp up to which the replica has all writes, even without its
+      unapplied entries. It is 0 if unknown, and None if those entries contain no writes.
     """
 
     replica: Replica
@@ -57,7 +59,9 @@ class ApplyProgress(Struct):
     through: int | None = None
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
-        """Record that an entry was applied."""
+        """Advance the replica's applied index to this Raft entry, and count the entry and its
+        bytes.
+        """
         self.replica.applied = entry.index
         self.entries += 1
         self.size += len(entry.data)
@@ -93,12 +97,16 @@ class Applier:
     ) -> None:
         """Prepare to apply the Raft log `log` to the KV store `kv`.
 
-        Each element of `passes` is one round over all Regions, and determines how far their logs
-        are applied. Apply committed entries in an earlier round than the rest, because a committed
-        merge can invalidate uncommitted entries.
+        `replicas` are the store's replicas, and `find_sst` locates the SST files that commands
+        ingest.
+
+        The logs of all Regions are applied once per element of `passes`. Each element is a function
+        that returns the Raft index up to which a replica's log is applied in that round. Apply
+        committed entries in an earlier round than the rest, because a committed merge can
+        invalidate uncommitted entries.
         """
         self._log, self._replicas = log, replicas
-        self._how_far, *self._later_passes = passes
+        self._apply_limit, *self._later_passes = passes
         self._writer = Writer(kv, find_sst)
         self._progress: dict[int, ApplyProgress] = {}
         self._in_progress: set[int] = set()
@@ -123,8 +131,8 @@ class Applier:
                 progress.through = self._recovery_point(progress)
                 yield progress
         self._apply_split_regions()
-        for how_far in self._later_passes:
-            self._how_far = how_far
+        for apply_limit in self._later_passes:
+            self._apply_limit = apply_limit
             for progress in list(self._progress.values()):
                 self._run_steps(self._continue_apply(progress))
             self._apply_split_regions()
@@ -188,10 +196,11 @@ class Applier:
         return self._continue_apply(progress)
 
     def _continue_apply(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
-        """Apply a Region's Raft log entries as far as the current round over all Regions allows.
+        """Apply a Region's Raft log entries up to the index limit that is currently in effect.
 
-        If `merge` is passed, the Region is about to be merged into another. Its log is then applied
-        up to the merge's commit index instead.
+        If the CommitMerge request `merge` is passed, the Region is about to be merged into another,
+        and its log is applied up to the merge's commit index instead. An error is recorded in
+        `progress`, not raised.
         """
         if progress.trouble is not None or progress.log_position is None:
             return
@@ -212,10 +221,11 @@ class Applier:
     ) -> _Steps:
         """Apply a Region's Raft log entries up to index `limit`.
 
-        If `limit` is None, use the limit of the current pass.
+        If `limit` is None, the index comes from the limit function that is currently in effect (one
+        of the constructor's `passes`), and is computed again whenever the Region changes.
         """
         replica = progress.replica
-        end = self._how_far(replica, log_position) if limit is None else limit
+        end = self._apply_limit(replica, log_position) if limit is None else limit
         while replica.applied < end and replica.takes_entries:
             region = replica.region
             for entry in self._log.entries(region.id, replica.applied + 1, end + 1):
@@ -225,7 +235,7 @@ class Applier:
                 if replica.region is not region:
                     break  # the voters, and with them the limit, may have changed
             if limit is None:
-                end = self._how_far(replica, log_position)
+                end = self._apply_limit(replica, log_position)
 
     def _apply_entry(self, progress: ApplyProgress, entry: eraftpb_pb2.Entry) -> _Merge | None:
         """Apply one Raft log entry to a replica, unless the entry is a CommitMerge command.

@@ -50,7 +50,11 @@ _COPY_BYTES = 64 << 20
 class PinLog(Struct, frozen=True):
     """A request to the Raft log subprocess to snapshot the store's Raft log files.
 
-    `at_rest` locates the encryption keys if the store is encrypted at rest.
+    - `place`: the location of the Raft log.
+    - `folder`: a private directory for temporary files.
+    - `is_live`: whether a process has the store open.
+    - `point_in_time`: whether corruption at the end of the log ends the log instead of failing.
+    - `at_rest`: the location of the encryption keys, if the store is encrypted at rest.
     """
 
     place: EnginePlace | RocksPlace
@@ -63,10 +67,12 @@ class PinLog(Struct, frozen=True):
 class ReadLog(Struct, frozen=True):
     """A request to the Raft log subprocess to open the store snapshot and read the Raft log.
 
-    `folder` holds the snapshot, and `source` is the store's own directory. `imports` is the store's
-    directory of SST files to ingest. If `tells` is set, the subprocess replies with the store's
-    identity and Region statuses. If `salvages` is set, a lost identity record is rebuilt, using
-    `store_id` if specified.
+    - `folder`: the directory of the store snapshot.
+    - `source`: the store's own directory, for messages.
+    - `imports`: the store's directory of SST files to ingest.
+    - `tells`: whether to reply with the store's identity and the status of each replica.
+    - `salvages`: whether to rebuild the store's identity record (StoreIdent) if it was lost.
+    - `store_id`: the store ID for the rebuilt record, or None to infer it from the Regions.
     """
 
     folder: Path
@@ -91,7 +97,9 @@ class ApplyLog(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """A request to flush all changes and close the store snapshot."""
+    """A request to the Raft log subprocess to flush the applied entries and close the store
+    snapshot.
+    """
 
 
 class Applying:
@@ -158,10 +166,13 @@ def pin_raft_log(
 ) -> PinnedRaftLog:
     """Take a snapshot of the Raft log at `place`, and return it for later reading.
 
-    Call this after snapshotting the KV store, so that no write is missed. `folder` is a private
-    directory for temporary files, and `is_live` says whether a process has the store open.
-    `point_in_time` keeps the data before corruption at the end of the log, as TiKV does.
-    `open_file` opens Raft Engine's files.
+    Call this after snapshotting the KV store, so that no write is missed.
+
+    - `folder`: a private directory for temporary files.
+    - `is_live`: whether a process has the store open.
+    - `point_in_time`: whether to keep the data before corruption at the end of the log, as TiKV
+      does, instead of failing.
+    - `open_file`: the function that opens (and if necessary decrypts) Raft Engine's files.
 
     Raise SourceError for unreadable files, CorruptionError for missing or corrupt files, and
     StorageError if `folder` runs out of space.
@@ -235,17 +246,19 @@ class _OpenLog:
 
 
 def _with_decided_regions(usual: ApplyLimit, decided: Mapping[int, int]) -> ApplyLimit:
-    """Return a function that gives the Raft index up to which a replica's log is applied.
+    """Return a function that computes the Raft index up to which a replica's log is applied.
 
-    The function returns the last index for Regions in `decided`, and calls `usual` for all others.
+    `decided` lists the Regions whose logs count as committed up to their last entry, and maps each
+    Region ID to the conf_ver for which that holds. For these Regions the function returns the last
+    index. For all others, and after a membership change, it calls the default function `usual`.
     """
 
-    def how_far(replica: Replica, log_position: LogPosition) -> int:
+    def apply_limit(replica: Replica, log_position: LogPosition) -> int:
         region = replica.region
         is_decided = region.region_epoch.conf_ver <= decided.get(region.id, -1)
         return log_position.last_index if is_decided else usual(replica, log_position)
 
-    return how_far
+    return apply_limit
 
 
 def _open_kv(request: ReadLog, at_rest: AtRest | None) -> KvStore:

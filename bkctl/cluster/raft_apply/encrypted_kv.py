@@ -32,9 +32,10 @@ _SEQUENCE_SIZE, _COUNT_SIZE = 8, 4
 
 
 class EncryptedKv:
-    """A KvStore that reads and writes the snapshot of a store that is encrypted at rest.
+    """The key-value store to which the Raft log is applied if the store is encrypted at rest.
 
-    `finish` reports the newly written files to the process that owns the snapshot.
+    It reads and writes the store snapshot without putting plaintext on disk. Call `finish` to
+    persist the writes and report the new files to the process that owns the snapshot.
     """
 
     def __init__(self, db_dir: Path, source: Path, open_file: Callable[[Path], FileReader]) -> None:
@@ -75,7 +76,7 @@ class EncryptedKv:
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs in a range, as of the start of the iteration."""
-        pending = self._pending_of(family)
+        pending = self._buffered_writes(family)
         if end_key == start_key + b"\0":
             found = self._get(family, start_key)
             if found is not None:
@@ -97,7 +98,7 @@ class EncryptedKv:
         note_added(self._db_dir, {name: key.iv for name, key in added.items()})
 
     def _get(self, family: str, key: bytes) -> bytes | None:
-        pending = self._pending_of(family)
+        pending = self._buffered_writes(family)
         return pending[key] if key in pending else self._database.get(family, key)
 
     def _stored_records(
@@ -107,7 +108,7 @@ class EncryptedKv:
         while records := scan.take(_TAKEN):
             yield from records
 
-    def _pending_of(self, family: str) -> dict[bytes, bytes | None]:
+    def _buffered_writes(self, family: str) -> dict[bytes, bytes | None]:
         try:
             return self._pending[family]
         except KeyError:
@@ -116,7 +117,7 @@ class EncryptedKv:
             ) from None
 
     def _write(self, family: str, key: bytes, value: bytes | None) -> None:
-        pending = self._pending_of(family)
+        pending = self._buffered_writes(family)
         if key not in pending:
             self._sorted.pop(family, None)
         pending[key] = value

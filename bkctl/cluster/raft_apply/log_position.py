@@ -82,7 +82,10 @@ def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
 def _term_at(
     log: RaftLog, region_id: int, index: int, apply_state: raft_serverpb_pb2.RaftApplyState
 ) -> int | None:
-    """Return the term of an entry, which may be the last compacted one, or None if unknown."""
+    """Return the Raft term of a Region's log entry at `index`, or None if it is unknown.
+
+    The term of the last compacted entry is no longer in the log, and is taken from `apply_state`.
+    """
     if index == RAFT_INIT_LOG_INDEX:
         return RAFT_INIT_LOG_INDEX
     truncated = apply_state.truncated_state

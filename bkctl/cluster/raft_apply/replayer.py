@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 class RaftReplayer(Replayer):
     """Replays a store's WAL and Raft log into its snapshot, and records each replica's status.
 
-    `place` is the Raft log's location, or None if the Raft log is absent or ignored. If `is_led` is
-    set, the caller controls the replay: it calls `read`, then `apply` any number of times, then
-    `finish`.
+    - `place`: the Raft log's location, or None if the Raft log is absent or ignored.
+    - `is_led`: whether the caller drives the replay step by step, in order to compare several
+      stores. The caller then calls `read`, `apply` any number of times, and `finish`.
     """
 
     def __init__(
@@ -101,8 +101,9 @@ class RaftReplayer(Replayer):
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the Raft log to the store snapshot, and return each replica's status.
 
-        The Regions in `decided`, which maps Region ID to conf_ver, are applied to the end of their
-        logs.
+        `decided` lists the Regions whose logs count as committed up to their last entry, so that
+        they are applied completely. It maps each Region ID to the conf_ver for which that was
+        established.
         """
         from bkctl.cluster.raft_apply.apply_process import ApplyLog
 

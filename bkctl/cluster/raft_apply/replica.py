@@ -46,10 +46,12 @@ class ContradictionError(Exception):
 
 
 class Replica(Struct):
-    """A Region's state on this store.
+    """This store's replica of one Region, which changes as Raft log entries are applied.
 
-    `applied` is the index of the last entry applied to the KV store. `apply_state` is the stored
-    record, whose applied index may be older.
+    - `state`: the peer state, such as NORMAL, MERGING or TOMBSTONE.
+    - `applied`: the index of the last Raft entry applied to the KV store.
+    - `apply_state`: the stored RaftApplyState record, whose applied index may be older.
+    - `is_changed`: whether the Region's metadata changed and must be written back.
     """
 
     region: metapb_pb2.Region
@@ -64,7 +66,7 @@ class Replica(Struct):
 
     @property
     def peer(self) -> metapb_pb2.Peer | None:
-        """This store's peer, if it has one."""
+        """The Region's peer on this store, or None if the Region lists none."""
         return next((p for p in self.region.peers if p.store_id == self.store_id), None)
 
     @property
@@ -134,7 +136,8 @@ class Replica(Struct):
             read_ts = int.from_bytes(header.flag_data[:8], "big")
             if len(header.flag_data) < 8 or not 0 < read_ts < region.flashback_start_ts:
                 raise RejectedError(
-                    "the Region is in flashback, and the command is not part of the flashback"
+                    "the Raft command is rejected: the Region is in flashback, and the command "
+                    "is not part of the flashback"
                 )
         if not is_in_flashback and is_flashback:
             raise RejectedError(

@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 class Completeness(str, Enum):
     """Whether a replica has every write that its Region has acknowledged.
 
-    `complete` is a sole voter with its entire log applied. `behind` is a replica that is known to
-    be missing data. Any other replica is `unknown`, because that depends on the other replicas.
+    - COMPLETE: yes, because it is the Region's only voter and its entire Raft log is applied.
+    - BEHIND: no, it is known to be missing data.
+    - UNKNOWN: that depends on the Region's other replicas.
     """
 
     COMPLETE = "complete"
@@ -99,7 +100,7 @@ class ReplicaStatus(Struct, frozen=True):
 
 
 def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
-    """Summarize a Region's apply progress as a ReplicaStatus."""
+    """Build the reportable status of a replica from the result of applying its Raft log."""
     replica, log_position = progress.replica, progress.log_position
     region, applied_to = replica.region, replica.applied
     is_joint = any(peer.role in _JOINT for peer in region.peers)

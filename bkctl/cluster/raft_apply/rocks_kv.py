@@ -37,7 +37,10 @@ _BATCH_RECORDS = 4096
 
 
 class RocksKv:
-    """A KvStore backed by RocksDB; call `finish` to persist the writes and close it."""
+    """The key-value store to which the Raft log is applied: a store snapshot opened with RocksDB.
+
+    Call `finish` to persist the writes and close the database.
+    """
 
     def __init__(self, db_dir: Path, source: Path) -> None:
         """Open the store snapshot in `db_dir` with RocksDB, and replay its WAL.

@@ -53,7 +53,8 @@ class Replicas:
     def __init__(self, kv: KvStore, store_id: int) -> None:
         """Read which Regions the KV store has replicas of, and the applied Raft index of each.
 
-        `applied` maps each Region ID to that index. Raise CorruptionError for a corrupt record.
+        The indexes are stored by Region ID in the attribute `applied`. Raise CorruptionError for a
+        corrupt record.
         """
         self._kv, self._store_id = kv, store_id
         self.applied = {
@@ -61,7 +62,7 @@ class Replicas:
             for region_id, value in self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX)
         }
         self._ids = {r for r, _ in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX)}
-        self._made: dict[int, Replica] = {}
+        self._created_by_split: dict[int, Replica] = {}
         self._fresh: list[Replica] = []
 
     def at_first(self) -> Iterator[Replica]:
@@ -81,8 +82,8 @@ class Replicas:
 
     def load(self, region_id: int) -> Replica | None:
         """Return a Region's replica, stored or created by a split, or None if there is none."""
-        if region_id in self._made:
-            return self._made[region_id]
+        if region_id in self._created_by_split:
+            return self._created_by_split[region_id]
         state = self._value(region_state_key(region_id))
         if state is None:
             return None
@@ -91,7 +92,7 @@ class Replicas:
     def add(self, replica: Replica) -> None:
         """Register a replica that a split created."""
         self._ids.add(replica.region.id)
-        self._made[replica.region.id] = replica
+        self._created_by_split[replica.region.id] = replica
         self._fresh.append(replica)
 
     def made(self) -> list[Replica]:
@@ -115,7 +116,11 @@ class Replicas:
         return next((value for _, value in self._kv.records(RAFT, key, key + b"\0")), None)
 
     def _records(self, start: bytes, end: bytes, suffix: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield (Region ID, value) for the records with the key suffix `suffix`, in order."""
+        """Yield (Region ID, value) for one type of per-Region record in the `raft` column family.
+
+        The records are those in the key range `[start, end)` whose keys end in the type byte
+        `suffix`.
+        """
         for key, value in self._kv.records(RAFT, start, end):
             if len(key) == _KEY_SIZE and key.endswith(suffix):
                 yield int.from_bytes(key[2:10], "big"), value
@@ -125,8 +130,8 @@ class Replicas:
             record = parse(raft_serverpb_pb2.RegionLocalState, state)
             if record.region.id != region_id:
                 raise CorruptionError(
-                    f"the record describes Region {record.region.id}, but is stored under "
-                    "another Region's key"
+                    f"the record describes Region {record.region.id}, but is stored under another "
+                    "Region's key, so the store's Region metadata is inconsistent"
                 )
         except CorruptionError as e:
             raise corrupt_record_error(region_id, e) from None

@@ -50,12 +50,18 @@ class Writer:
                 put = request.put
                 key = put.key
                 if key < start or (end and key >= end):
-                    raise RejectedError("a key in the write command is outside the Region")
+                    raise RejectedError(
+                        "the Raft command is rejected: a key in the write command is outside "
+                        "the Region"
+                    )
                 gathered.append((put.cf or DEFAULT, _DATA + key, put.value))
             elif kind == _DELETE:
                 key = request.delete.key
                 if key < start or (end and key >= end):
-                    raise RejectedError("a key in the write command is outside the Region")
+                    raise RejectedError(
+                        "the Raft command is rejected: a key in the write command is outside "
+                        "the Region"
+                    )
                 gathered.append((request.delete.cf or DEFAULT, _DATA + key, None))
             elif kind == raft_cmdpb_pb2.DeleteRange:
                 self._delete_range(region, request.delete_range)
@@ -104,12 +110,13 @@ class Writer:
                 return
         raise ContradictionError(
             f"the Raft command ingests import/{stem}_2.sst, which no longer exists; back up "
-            "another "
-            "replica"
+            "another replica"
         )
 
 
 def _check_key(region: metapb_pb2.Region, key: bytes) -> None:
     """Raise RejectedError if a key (without the `z` prefix) is outside the Region."""
     if key < region.start_key or (region.end_key and key >= region.end_key):
-        raise RejectedError("a key in the write command is outside the Region")
+        raise RejectedError(
+            "the Raft command is rejected: a key in the write command is outside the Region"
+        )

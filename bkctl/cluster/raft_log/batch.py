@@ -139,7 +139,9 @@ def read_items(block: bytes) -> list[Item]:
     except IndexError:
         raise CorruptionError("the Raft log batch's items are truncated") from None
     if pos != len(block):
-        raise CorruptionError("the Raft log batch's items do not end where its header says")
+        raise CorruptionError(
+            "the Raft log batch's items do not end where its header says, so the batch is corrupt"
+        )
     return items
 
 
@@ -153,7 +155,9 @@ def _entries(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     if index >= 0x80:
         index, pos = _multibyte_varint(block, pos, index)
     if index + count > _MAX_INDEX:
-        raise CorruptionError("the Raft log batch has an entry whose index is over 64 bits")
+        raise CorruptionError(
+            "the Raft log batch has an entry whose index is over 64 bits, so the batch is corrupt"
+        )
     start = pos
     for _ in range(count):
         while block[pos] >= 0x80:
@@ -214,8 +218,9 @@ def _string(block: bytes, pos: int) -> tuple[bytes, int]:
 def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[BatchSpan]:
     """Return the byte offsets of a Region's Raft entries in a log batch's uncompressed data.
 
-    If two of the returned spans hold the same Raft index, the later span is the valid one. Raise
-    CorruptionError if an entry ends before its start or after `plain_size`.
+    `items` are the operations in the batch, and `plain_size` is the size of its uncompressed data.
+    Each result covers consecutive entries. If two results hold the same Raft index, the later one
+    is valid. Raise CorruptionError if an entry ends before its start or after the end of the data.
     """
     spans: list[BatchSpan] = []
     end = 0
@@ -241,7 +246,7 @@ def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[B
 
 
 def _last_number(numbers: bytes) -> int:
-    """Decode the last varint of a sequence."""
+    """Return the value of the last varint in `numbers`, which holds concatenated varints."""
     start = len(numbers) - 1
     while start and numbers[start - 1] >= 0x80:
         start -= 1
@@ -276,7 +281,11 @@ def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
 
 
 def check_sums(stored: memoryview, header: BatchHeader, signature: int) -> None:
-    """Verify both checksums of a log batch; raise CorruptionError on a mismatch."""
+    """Verify the two CRC-32 checksums of a Raft Engine log batch: of its items, and of its entries.
+
+    `stored` is the entire batch. `signature` is the per-file value that Raft Engine XORs into the
+    items' checksum. Raise CorruptionError on a mismatch.
+    """
     items_at, items_end = header.items_at, header.size - CHECKSUM_SIZE
     crc = zlib.crc32(stored[items_at:items_end]) ^ signature
     if crc != int.from_bytes(stored[items_end:], "little"):

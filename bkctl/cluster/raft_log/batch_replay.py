@@ -35,9 +35,10 @@ class Replay:
     """
 
     def __init__(self, keep_from: Mapping[int, int], *, keeps_compacted: bool = True) -> None:
-        """Start the replay with an empty Raft log.
+        """Start with an empty index of the Raft log.
 
-        `keep_from` maps a Region ID to the first Raft index whose entry is needed.
+        `keep_from` maps a Region ID to the first Raft index whose entry is needed. With
+        `keeps_compacted`, needed entries stay in the index even if a later log batch compacts them.
         """
         self._keep_from, self._keeps_compacted = keep_from, keeps_compacted
         self._rewritten: _Tables = {}
@@ -46,9 +47,11 @@ class Replay:
         self._groups: dict[int, list[tuple[list[Item], int]]] = {}
 
     def rewrite(self, items: list[Item], place: int) -> None:
-        """Replay one log batch from Raft Engine's rewrite queue.
+        """Add one log batch from Raft Engine's rewrite queue to the index of the Raft log.
 
-        Raise CorruptionError if the batch has an invalid atomic group marker.
+        `items` are the batch's operations, and `place` encodes its file and offset. Batches that
+        Raft Engine wrote as one atomic group take effect only with the group's last batch. Raise
+        CorruptionError if the batch has an invalid group marker.
         """
         mark = next(filter(_is_mark, items), None)
         if mark is None:
@@ -68,18 +71,26 @@ class Replay:
                         self._apply(self._rewritten, part, part_place)
         else:
             raise CorruptionError(
-                f"the Raft log is corrupt: an atomic group's marker has the invalid value {step}"
+                f"the Raft log is corrupt: an atomic group's marker has the invalid value {step} "
+                "(Raft Engine marks log batches that belong together with 0, 1 or 2)"
             )
 
     def append(self, items: list[Item], place: int) -> None:
-        """Replay a batch of the append queue; raise CorruptionError for a gap in the entries."""
+        """Add one log batch from Raft Engine's append queue to the index of the Raft log.
+
+        `items` are the batch's operations, and `place` encodes its file and offset. Raise
+        CorruptionError if the batch leaves a gap in a Region's entries.
+        """
         try:
             self._apply(self._appended, items, place, older=self._rewritten)
         except HoleError as e:
             raise CorruptionError(str(e)) from None
 
     def finish(self) -> _Tables:
-        """Return the log's content by Region ID, omitting empty Regions."""
+        """End the replay, and return by Region ID the index of each Region's data in the Raft log.
+
+        Regions without any data are omitted.
+        """
         tables = self._rewritten
         for region_id, newer in self._appended.items():
             older = tables.get(region_id)
@@ -95,10 +106,10 @@ class Replay:
     def _apply(
         self, tables: _Tables, items: list[Item], place: int, *, older: _Tables | None = None
     ) -> None:
-        """Apply the items of a log batch to the per-Region indexes in `tables`.
+        """Apply the operations of one Raft Engine log batch to the per-Region indexes in `tables`.
 
-        For a batch of the append queue, removals also apply to `older`, the indexes of the rewrite
-        queue.
+        `place` encodes the batch's file and offset. For a batch of the append queue, pass the
+        indexes of the rewrite queue as `older`, because removals apply to them too.
         """
         for item in items:
             kind, region_id, log_index, entry_count, key, value = item

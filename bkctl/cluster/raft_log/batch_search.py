@@ -95,33 +95,35 @@ class _NoItemError(Exception):
     """Raised if the bytes being probed are not a valid item of a Raft Engine log batch."""
 
 
-def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
-    """Skip the log batch item at `pos`, and return the position after it.
+def _skip_item(data: bytes, pos: int, last_end: int) -> tuple[int, int]:
+    """Skip one item (an operation on a Region) of a Raft Engine log batch, checking its structure.
 
-    The second result is `last_end`, updated to the end offset of the last Raft entry seen.
+    The item is at offset `pos` of `data`. `last_end` is the end offset of the last Raft entry seen
+    in the batch, which must not decrease. Return the position after the item, and the updated
+    `last_end`. Raise _NoItemError if the bytes are not an item.
     """
-    _, pos = _varint(begin, pos)
-    kind, what = begin[pos], begin[pos + 1]
+    _, pos = _varint(data, pos)
+    kind, operation = data[pos], data[pos + 1]
     if kind == ENTRIES_ITEM:
-        number, pos = _varint(begin, pos + 1)
+        number, pos = _varint(data, pos + 1)
         if number:
-            _, pos = _varint(begin, pos)
+            _, pos = _varint(data, pos)
         for _ in range(number):
-            end, pos = _varint(begin, pos)
+            end, pos = _varint(data, pos)
             if end < last_end:
                 raise _NoItemError
             last_end = end
         return pos, last_end
-    if kind not in (COMMAND_ITEM, VALUE_ITEM) or what not in (1, 2):
+    if kind not in (COMMAND_ITEM, VALUE_ITEM) or operation not in (1, 2):
         raise _NoItemError
     pos += 2
     # A key and a value, or a key; or an index, or nothing.
-    strings = 3 - what if kind == VALUE_ITEM else 0
+    strings = 3 - operation if kind == VALUE_ITEM else 0
     for _ in range(strings):
-        length, pos = _varint(begin, pos)
+        length, pos = _varint(data, pos)
         pos += length
-    if kind == COMMAND_ITEM and what == 2:
-        _, pos = _varint(begin, pos)
+    if kind == COMMAND_ITEM and operation == 2:
+        _, pos = _varint(data, pos)
     return pos, last_end
 
 
@@ -156,9 +158,10 @@ def checksum(file: LogFile, start: int, end: int) -> int:
 
 
 def _candidate_headers(chunk: bytes, left: int) -> list[tuple[int, int, int]]:
-    """Return (offset, size, items offset) for each plausible batch header in `chunk`.
+    """Find the positions in a chunk of a Raft Engine file that look like the header of a log batch.
 
-    `left` is the number of bytes from the start of `chunk` to the end of the file.
+    Return, for each, the offset in `chunk`, the batch's size, and the offset of its items. `left`
+    is the number of bytes from the start of `chunk` to the end of the file.
     """
     data = np.frombuffer(chunk, np.uint8)
     count = len(data) - HEADER.size + 1

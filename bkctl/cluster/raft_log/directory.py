@@ -65,7 +65,9 @@ class LogFiles:
         self.files = ()
 
     def is_newest(self, file: LogFile) -> bool:
-        """Return whether a file is the newest of its queue."""
+        """Return whether a Raft Engine file is the newest of its sequence (append or rewrite
+        queue).
+        """
         return all(other.id.queue != file.id.queue or other.id <= file.id for other in self.files)
 
     def is_recycled(self, file: LogFile) -> bool:

@@ -46,13 +46,20 @@ _ITEM_BYTES = 300
 class RaftEngineLog(RaftLog):
     """A Raft log in Raft Engine's format, with an in-memory index of each Region's entries.
 
-    It is usable until the PinnedRaftEngine that returned it is closed.
+    The entries are read from the files on demand, so the log is usable only until the file snapshot
+    that it came from (PinnedRaftEngine) is closed.
     """
 
     def __init__(
         self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
     ) -> None:
-        """Create a Raft log from the per-Region indexes `tables` and the batch reader `blocks`."""
+        """Create a readable Raft log from the result of scanning Raft Engine's files.
+
+        - `path`: the store's own Raft log directory, for messages.
+        - `tables`: by Region ID, the index of the log batches that hold the Region's entries.
+        - `blocks`: the reader of those log batches.
+        - `notes`: one message for each file that was skipped.
+        """
         self.path, self.notes = path, tuple(notes)
         self._tables, self._blocks = tables, blocks
 
@@ -80,7 +87,9 @@ class RaftEngineLog(RaftLog):
                 try:
                     data = block.entry(region_id, index)
                 except CorruptionError as e:
-                    raise CorruptionError(f"{where} is invalid: {e}") from None
+                    raise CorruptionError(
+                        f"{where} is invalid: {e}; the Raft log is corrupt"
+                    ) from None
                 if data is None:
                     raise CorruptionError(
                         f"{where}: Raft log entry {index} of Region {region_id} is missing"
@@ -206,7 +215,9 @@ def _replay_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
         try:
             take(items, pack_place(slot, offset))
         except CorruptionError as e:
-            raise CorruptionError(f"{file.path}: the log batch at offset {offset}: {e}") from None
+            raise CorruptionError(
+                f"{file.path}: the log batch at offset {offset}: {e}; the Raft log cannot be read"
+            ) from None
 
 
 # A running store recycles its files, which destroys their content. The batches with needed entries
@@ -219,11 +230,12 @@ UNSIGNED = 0
 
 
 def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
-    """Copy the needed Raft log batches to a temporary file in `folder`, and return its reader.
+    """Copy the needed Raft log batches to a temporary file in `folder`, and return that file, open.
 
-    The needed batches are those that the per-Region indexes `tables` refer to. These indexes are
-    updated to point into the copy, whose checksums include no file signature. The file disappears
-    when its reader is closed.
+    This protects the batches from a running store, which overwrites old Raft Engine files. `tables`
+    are the per-Region indexes that refer to the needed batches, and `blocks` reads the originals.
+    The indexes are updated to point into the copy, whose checksums include no per-file signature.
+    The file disappears when it is closed.
 
     Raise StorageError if the file cannot be written, and CorruptionError if a batch is no longer
     valid.
@@ -286,22 +298,36 @@ class BatchBlocks:
     """
 
     def __init__(self, files: Sequence[tuple[LogFile, int]]) -> None:
-        """Prepare to read from `files`, which pairs each log file with its checksum signature."""
+        """Prepare to read log batches from a list of Raft Engine files.
+
+        Each element of `files` is a file and its signature, the value that Raft Engine XORs into
+        the file's checksums.
+        """
         self._files = files
         self._cache: OrderedDict[int, Block] = OrderedDict()
         self._cached = 0
 
     def where(self, place: int) -> str:
-        """Describe a batch's file and offset for an error message."""
+        """Return the file path and offset of a log batch as text for an error message.
+
+        `place` is the batch's location, packed into one integer by `pack_place`.
+        """
         slot, offset = split_place(place)
         return f"{self._files[slot][0].path}: the log batch at offset {offset}"
 
     def signature(self, place: int) -> int:
-        """Return the checksum signature of the Raft Engine file that holds the batch at `place`."""
+        """Return the per-file value that Raft Engine XORed into the checksum of a log batch.
+
+        `place` is the batch's file and offset, packed into one integer by `pack_place`.
+        """
         return self._files[split_place(place)[0]][1]
 
     def block(self, place: int) -> Block:
-        """Return the decoded batch at `place`; raise CorruptionError if it is now corrupt."""
+        """Read and decompress one Raft Engine log batch, or return it from the cache.
+
+        `place` is the batch's file and offset, packed into one integer by `pack_place`. Raise
+        CorruptionError if the batch has become corrupt since the log was opened.
+        """
         cached = self._cache.get(place)
         if cached is not None:
             self._cache.move_to_end(place)
@@ -311,7 +337,9 @@ class BatchBlocks:
             items = read_items(stored[header.items_at : -CHECKSUM_SIZE])
             block = Block(plain_entries(memoryview(stored), header), items)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.where(place)} is invalid: {e}") from None
+            raise CorruptionError(
+                f"{self.where(place)} is invalid: {e}; the Raft log is corrupt"
+            ) from None
         self._cache[place] = block
         self._cached += block.size
         while self._cached > _CACHE_BYTES and len(self._cache) > 1:

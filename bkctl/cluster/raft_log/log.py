@@ -57,7 +57,9 @@ class RaftLog(ABC):
 
     @abstractmethod
     def store_value(self, key: StoreKey) -> bytes | None:
-        """Return the value of a store-level record, or None."""
+        """Return a Raft log record about the store as a whole, such as its identity, or None if
+        absent.
+        """
 
     @abstractmethod
     def _stored(self, region_id: int) -> tuple[int, int] | None:
@@ -103,7 +105,7 @@ class RaftLog(ABC):
         return self._entries(region_id, low, high)
 
     def _held(self, region_id: int) -> range:
-        """Return the range of indexes of a Region's valid entries."""
+        """Return the Raft indexes of a Region's entries in the log, without superseded entries."""
         stored = self._stored(region_id)
         if stored is None:
             return range(0)
@@ -156,7 +158,10 @@ def parse_entry(data: bytes, region_id: int, index: int, where: str) -> eraftpb_
     try:
         entry = parse(eraftpb_pb2.Entry, data)
         if entry.index != index:
-            raise CorruptionError(f"the stored entry has index {entry.index} instead of {index}")
+            raise CorruptionError(
+                f"the Raft log is inconsistent: the stored entry has index {entry.index} "
+                f"instead of {index}"
+            )
     except CorruptionError as e:
         raise CorruptionError(
             f"{where}: entry {index} of Region {region_id} is corrupt: {e}"

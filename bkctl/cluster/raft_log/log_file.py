@@ -84,7 +84,7 @@ OpenFile = Callable[[Path], LogFileReader]
 
 
 class PlainFile:
-    """A LogFileReader for an unencrypted file."""
+    """A reader of one unencrypted Raft Engine file."""
 
     def __init__(self, path: Path) -> None:
         """Open the file; may raise OSError."""
@@ -111,7 +111,11 @@ class PlainFile:
 
 
 class LogFile(Struct, frozen=True):
-    """An open Raft Engine file, of which only the first `size` bytes are read."""
+    """An open Raft Engine file.
+
+    `size` is the file's size when it was opened. Bytes that a running store appends later are not
+    read.
+    """
 
     id: FileId
     path: Path
@@ -162,7 +166,11 @@ def read_format(data: bytes) -> FileFormat:
 
 
 def is_unfinished_header(data: bytes) -> bool:
-    """Return whether `data` is a header torn by a crash: a valid prefix followed by zeros."""
+    """Return whether a Raft Engine file starts with a header whose write was interrupted by a
+    crash.
+
+    `data` are the file's first bytes. Such a header is a valid prefix followed by zeros.
+    """
     written = data.rstrip(b"\0")
     finished = (MAGIC + version.to_bytes(_NUMBER_SIZE, "big") for version in _VERSIONS)
     return any(header.startswith(written) for header in finished)

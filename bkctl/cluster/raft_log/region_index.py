@@ -65,9 +65,9 @@ class RegionTable:
     ) -> None:
         """Create an empty index of a Region's Raft log entries.
 
-        `keep` is the first Raft index that is needed. Earlier entries are dropped, unless they are
-        in the newest log batch. With `keeps_compacted`, needed entries are kept even after log
-        compaction. If `keep` is None, all uncompacted entries are kept.
+        - `keep`: the first Raft index that the caller needs. Earlier entries are dropped to save
+          memory, unless they are in the newest log batch. None keeps all uncompacted entries.
+        - `keeps_compacted`: whether to keep the needed entries even after a Raft log compaction.
         """
         self._region_id = region_id
         self._keep, self._keeps_compacted = keep, keeps_compacted
@@ -88,10 +88,11 @@ class RegionTable:
         return self.first == self.end and self.raft_state is None and not self._values
 
     def append(self, first: int, count: int, place: int, *, hole_ok: bool) -> None:
-        """Record that the log batch at `place` holds the Raft entries `[first, first + count)`.
+        """Record that a Raft Engine log batch holds the Region's entries `[first, first + count)`.
 
-        The new entries replace existing entries from index `first` on. If they leave a gap, raise
-        HoleError, or drop all earlier entries if `hole_ok` is set.
+        `place` encodes the batch's file and offset. The new entries replace existing entries from
+        Raft index `first` on. If they leave a gap, raise HoleError, or drop all earlier entries if
+        `hole_ok` is set.
         """
         places, keep = self.places, self._keep
         if keep is not None and first + count <= keep and first == self.end and len(places) == 1:
@@ -107,9 +108,10 @@ class RegionTable:
         self._drop_unneeded()
 
     def compact(self, index: int, *, all_of_them: bool = False) -> None:
-        """Apply a Raft log compaction by dropping the entries below `index`.
+        """Apply a Raft log compaction by dropping the Region's entries below Raft index `index`.
 
-        Entries that this index was created to keep are dropped only if `all_of_them` is set.
+        Entries that the caller declared as needed (the constructor's `keep`) survive the
+        compaction, unless `all_of_them` is set.
         """
         if self.first == self.end:
             return
@@ -121,7 +123,9 @@ class RegionTable:
         self._drop(index)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set one of the Region's key-value records."""
+        """Set one of the key-value records that Raft Engine stores for the Region, such as its Raft
+        state.
+        """
         if key == RAFT_STATE_KEY:
             self.raft_state = value
         elif self._values is None:
@@ -137,7 +141,9 @@ class RegionTable:
             self._values.pop(key, None)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value for a key, or None."""
+        """Return one of the key-value records that Raft Engine stores for the Region, or None if
+        absent.
+        """
         if key == RAFT_STATE_KEY:
             return self.raft_state
         return None if self._values is None else self._values.get(key)

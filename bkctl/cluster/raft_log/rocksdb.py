@@ -37,10 +37,16 @@ _NO_READAHEAD = 0
 
 
 class RocksRaftLog(RaftLog):
-    """A Raft log in RocksDB, usable until its PinnedRaftRocks is closed."""
+    """A Raft log that TiKV keeps in a separate RocksDB instead of in Raft Engine.
+
+    It is usable only until the snapshot that it came from (PinnedRaftRocks) is closed.
+    """
 
     def __init__(self, path: Path, database: Database) -> None:
-        """Serve entries from `database`; `path` is its directory in the store, for messages."""
+        """Read Raft log entries from the open RocksDB `database`.
+
+        `path` is the store's own Raft log directory, which error messages name.
+        """
         self.path, self._database = path, database
 
     def region_ids(self) -> list[int]:
@@ -99,7 +105,11 @@ class PinnedRaftRocks:
     def __init__(
         self, layout: StoreLayout, work_dir: Path | None = None, *, point_in_time: bool = False
     ) -> None:
-        """Take a snapshot of the RocksDB that holds the Raft log, using `StoreSnapshot`."""
+        """Take a snapshot of the RocksDB that holds the Raft log.
+
+        `layout` locates the RocksDB's files, and `work_dir` is the directory for temporary files.
+        With `point_in_time`, corruption in the WAL is treated as its end.
+        """
         self._view = StoreSnapshot(layout, work_dir, point_in_time=point_in_time)
         self._database: Database | None = None
 
@@ -119,7 +129,8 @@ class PinnedRaftRocks:
     def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
         """Replay the RocksDB's WAL, and return the open Raft log.
 
-        `keep_from` is ignored, because RocksDB has already deleted the compacted entries.
+        `keep_from`, the first needed Raft index by Region ID, is ignored, because RocksDB has
+        already deleted the compacted entries.
         """
         if self._view.has_wal:
             with self._view.replaying() as folder:

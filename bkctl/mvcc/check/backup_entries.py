@@ -37,7 +37,11 @@ MAX_PROBLEMS = 1000
 
 
 class EntryProblem(Struct, frozen=True):
-    """A problem with the record at index `row` of a checked batch."""
+    """An invalid record in a backup file.
+
+    `row` is the record's index in the checked batch, and `what` is the message that describes the
+    problem.
+    """
 
     row: int
     what: str
@@ -54,7 +58,7 @@ class References:
         self._digest = hashlib.blake2b(digest_size=32)
 
     def add(self, default_keys: Sequence[bytes]) -> None:
-        """Add the next keys, in order."""
+        """Add the next default CF keys, in key order, to the count and the digest."""
         self.count += len(default_keys)
         # Encoded keys are self-delimiting, so they need no separator.
         self._digest.update(b"".join(default_keys))
@@ -100,7 +104,10 @@ class _Checker(ABC):
         self.references = References()
 
     def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
-        """Check a batch and return its problems, up to `MAX_PROBLEMS` per file."""
+        """Validate a batch of backup file records, and return a problem for each invalid record.
+
+        At most `MAX_PROBLEMS` problems are reported per file.
+        """
         problems: list[EntryProblem] = []
         self._check(keys, values, 0, problems)
         return problems
@@ -118,7 +125,7 @@ class _Checker(ABC):
         try:
             # Keys in a valid file ascend, so checking the first and the last is enough.
             if keys[0] < self._lower or keys[-1] >= self._upper:
-                raise CorruptionError("is outside its file's range")
+                raise CorruptionError("the key is outside its file's range")
             default_keys = self._check_batch(keys, values, counted)
         except CorruptionError as e:
             if len(keys) > 1:
@@ -127,8 +134,8 @@ class _Checker(ABC):
                 self._check(keys[middle:], values[middle:], first_row + middle, problems)
                 return
             self._problems += 1
-            shown = _describe_key(keys[0], self._bounds.is_raw)
-            problems.append(EntryProblem(first_row, f"the record of {shown} {e}"))
+            key_text = _describe_key(keys[0], self._bounds.is_raw)
+            problems.append(EntryProblem(first_row, f"the record of {key_text} is invalid: {e}"))
         else:
             self.accounting.merge(counted)
             self.references.add(default_keys)
@@ -138,9 +145,11 @@ class _Checker(ABC):
     def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
-        """Validate a batch of records, add it to `counted`, and return its default CF keys.
+        """Validate a batch of backup file records, and return the default CF keys that they refer
+        to.
 
-        Raise CorruptionError if any record is invalid.
+        For a default CF file, these are the records' own keys. The records' count, size and
+        checksum are added to `counted`. Raise CorruptionError if any record is invalid.
         """
 
 
@@ -156,30 +165,35 @@ class WriteChecker(_Checker):
         outside = (commit_ts <= np.uint64(bounds.start_ts)) | (commit_ts > np.uint64(bounds.end_ts))
         if outside.any():
             raise CorruptionError(
-                f"has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, "
+                f"the write record has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, "
                 f"{bounds.end_ts}], the backup's time range"
             )
         strings = ByteStrings.of(values)
         if not strings.lengths.all():
-            raise CorruptionError("is an empty write record")
+            raise CorruptionError("the backup file contains an empty write record")
         types = strings.data[strings.starts]
         is_delete = types == DELETE
         if not (is_delete | (types == PUT)).all():
-            raise CorruptionError(f"is of type {int(types[0]):#04x}, neither Put nor Delete")
+            raise CorruptionError(
+                f"the write record is of type {int(types[0]):#04x}, neither Put nor Delete"
+            )
         if bounds.start_ts == 0 and is_delete.any():
-            raise CorruptionError("is a Delete, which only an incremental backup may contain")
+            raise CorruptionError(
+                "the write record is a Delete, which only an incremental backup may contain"
+            )
         records = WriteRecords.read(strings)
         collected = (records.fences != 0) & (records.fences <= np.uint64(bounds.end_ts))
         if collected.any():
             raise CorruptionError(
-                f"has a GC fence at {records.fences[0]}, so it is not visible at the backup "
-                "timestamp"
+                f"the write record has a GC fence at {records.fences[0]}, so it is not visible at "
+                "the backup timestamp"
             )
         start_ts = records.start_ts(np.arange(len(keys)))
         # Imported data has start_ts equal to commit_ts.
         if (start_ts > commit_ts).any():
             raise CorruptionError(
-                f"has start_ts {int(start_ts[0])} after commit_ts {int(commit_ts[0])}"
+                f"the write record has start_ts {int(start_ts[0])} after commit_ts "
+                f"{int(commit_ts[0])}"
             )
         lengths = records.short_lengths
         lengths[is_delete] = 0
@@ -200,8 +214,8 @@ class DefaultChecker(_Checker):
         read = _read_keys(keys, self._user_key)
         if (read.commit_ts > np.uint64(self._bounds.end_ts)).any():
             raise CorruptionError(
-                f"has start_ts {int(read.commit_ts[0])}, after the backup timestamp "
-                f"{self._bounds.end_ts}"
+                f"the default CF record has start_ts {int(read.commit_ts[0])}, after the backup "
+                f"timestamp {self._bounds.end_ts}"
             )
         account_long(counted, read.strings, ByteStrings.of(values))
         return keys
@@ -233,14 +247,15 @@ class RawChecker(_Checker):
         latest = np.uint64(bounds.end_ts or MAX_TS)
         if ((ts > latest) | (ts <= np.uint64(bounds.start_ts))).any():
             raise CorruptionError(
-                f"has timestamp {int(ts[0])}, outside ({bounds.start_ts}, {bounds.end_ts}], the "
-                "backup's time range"
+                f"the RawKV record has timestamp {int(ts[0])}, outside ({bounds.start_ts}, "
+                f"{bounds.end_ts}], the backup's time range"
             )
         tails = Tails.read(read.strings, values)
         layout = RawLayout(self._api_version, bounds.start_ts, bounds.end_ts)
         if not bounds.start_ts and (tails.is_deleted | tails.expired(layout)).any():
             raise CorruptionError(
-                "is deleted or expired, which is only allowed in an incremental backup"
+                "the RawKV key is deleted or expired, which is only allowed in an incremental "
+                "backup"
             )
 
 
@@ -265,7 +280,7 @@ def _read_keys(keys: Sequence[bytes], previous: bytes) -> VersionKeys:
     read = VersionKeys.read(ByteStrings.of(keys), previous)
     if not read.is_new.all():
         raise CorruptionError(
-            "is a second version of its key, but a backup file may contain only one"
+            "the record is a second version of its key, but a backup file may contain only one"
         )
     return read
 

@@ -42,12 +42,12 @@ _KeyStatuses = Iterator[tuple[bytes, bool]]
 class LostValues(Struct, frozen=True):
     """A request to find the user keys that are visible at `end_ts` but have unreadable values.
 
-    `db_dir` is the store snapshot to search, and `source` is the store's path for messages. `spans`
-    are the ranges of data keys to search. They must not split the versions of a user key. `gone`
-    are the sorted, disjoint key ranges of the default CF that are known to be lost.
-
-    `is_raw` means that the store holds RawKV data, and `has_plain_keys` that its keys are
-    unencoded.
+    - `db_dir`: the store snapshot to search.
+    - `source`: the store's own directory, for messages.
+    - `spans`: the ranges of data keys to search. They must not split the versions of a user key.
+    - `gone`: the sorted, disjoint key ranges of the default CF that are known to be lost.
+    - `is_raw`: whether the store holds RawKV data.
+    - `has_plain_keys`: whether the keys are stored without memcomparable encoding.
     """
 
     db_dir: Path
@@ -188,7 +188,9 @@ class _Values:
         self._keys, self._stored = ByteStrings.of(()), StoredValues(ByteStrings.of(()))
 
     def lost(self, keys: Sequence[bytes]) -> set[int]:
-        """Return the indexes of the keys whose values are lost."""
+        """Return the positions in `keys` of the default CF keys whose values are missing or
+        unreadable.
+        """
         left = [row for row, key in enumerate(keys) if not _is_in_intervals(key, self._gone)]
         lost = set(range(len(keys))).difference(left)
         at = 0
@@ -208,7 +210,10 @@ class _Values:
         return lost
 
     def _load(self, key: bytes) -> bool:
-        """Read ahead until `key` is reached; return False if corruption prevents that."""
+        """Advance the default CF scan until the buffered records reach `key`, or the scan ends.
+
+        Return False if corruption prevents that.
+        """
         try:
             if self._scan is None:
                 self._scan = self._database.scan_columns(BLOB_FAMILY, key, self._upper)

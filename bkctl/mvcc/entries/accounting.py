@@ -60,7 +60,10 @@ class Accounting:
         self.crc64xor ^= crc64(raw_key + value)
 
     def add_raw(self, data_keys: ByteStrings, values: ByteStrings) -> None:
-        """Count RawKV records, whose user key is the data key without its `z` prefix."""
+        """Add RawKV records to the record count, byte count and checksum.
+
+        Each key is counted without its `z` prefix.
+        """
         for keys, own in _group_by_key_length(data_keys.trimmed(1, 0), values):
             rows = keys.padded()
             filled = np.zeros((len(keys), (rows.shape[1] // _WORD + 1) * _WORD), np.uint8)
@@ -68,7 +71,10 @@ class Accounting:
             self._add(filled.view("<u8"), keys.lengths, own)
 
     def add_entries(self, encoded_keys: ByteStrings, values: ByteStrings) -> None:
-        """Count records with memcomparable keys; raise CorruptionError for a malformed key."""
+        """Add records with memcomparable keys to the record count, byte count and checksum.
+
+        Raise CorruptionError for a malformed key.
+        """
         for keys, own in _group_by_key_length(encoded_keys, values):
             rows = keys.padded()
             if (is_bad := _not_memcomparable(keys, rows)).any():

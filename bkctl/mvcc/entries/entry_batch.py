@@ -18,11 +18,13 @@ BATCH_LIMIT = 1024
 
 
 class EntrySegment(Struct):
-    """The key versions selected for a backup from one read of the write CF.
+    """The key versions selected for a backup from one read of the write CF, stored as parallel
+    arrays.
 
-    `keys` and `values` are the keys and write records as stored. `short_values` are the inlined
-    values, which are empty for deletes. Entries marked in `is_long` have their values in the
-    default CF, under `default_keys`.
+    - `keys`, `values`: the keys and write records as stored.
+    - `short_values`: the values inlined in the write records; empty for deletes.
+    - `is_long`: a mask of the versions whose value is in the default CF instead.
+    - `default_keys`: the default CF key of each version that `is_long` marks.
     """
 
     keys: ByteStrings
@@ -90,12 +92,14 @@ class EntryBatch(Struct):
         return self.segments[0].keys[0]
 
     def add(self, segment: EntrySegment) -> None:
-        """Append entries that sort after those already in the batch."""
+        """Append a group of key versions to the batch; they must sort after those already in it."""
         self.segments.append(segment)
         self.size += len(segment)
 
     def add_keys_to(self, key_sum: KeySum) -> None:
-        """Add the keys of all entries to a key digest."""
+        """Add the versioned keys in this batch to `key_sum`, an
+        order-independent digest of keys.
+        """
         for segment in self.segments:
             key_sum.add(segment.keys)
 

@@ -25,7 +25,10 @@ class KeySum:
     """
 
     def __init__(self, secret: bytes = b"") -> None:
-        """Start with the empty set; `secret` is at most 64 bytes long."""
+        """Start the digest of an empty set of keys.
+
+        `secret` is the key for keyed hashing, at most 64 bytes long.
+        """
         seeds = hashlib.blake2b(digest_size=40, key=secret, person=_PURPOSE).digest()
         self._seeds = np.frombuffer(seeds, "<u8") | np.uint64(1)
         self._sums = [0, 0]

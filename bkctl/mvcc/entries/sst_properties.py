@@ -35,7 +35,7 @@ class RangePropertiesCollector:
         self._index = bytearray()
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Add the file's next records; the batch must not be empty."""
+        """Sample the SST file's next records for the size index; pass at least one record."""
         sizes = self._size + np.cumsum(keys.lengths + values.lengths)
         row = 0 if not self._last_key else self._next_row(sizes)
         while row < len(keys):
@@ -45,7 +45,9 @@ class RangePropertiesCollector:
         self._last_key = keys[len(keys) - 1]
 
     def properties(self) -> dict[str, bytes]:
-        """Return the table properties; call this after all records were added."""
+        """Return the SST table property `tikv.range_index`; call this after all
+        records were added.
+        """
         if self._records > self._noted_records:
             self._note(self._last_key, self._size, self._records)
         return {"tikv.range_index": bytes(self._index)}
@@ -73,7 +75,9 @@ class MvccPropertiesCollector:
         self._spans = dict.fromkeys(("", "stale_version_", "delete_"), (MAX_TS, 0))
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Add the file's next records; the batch must not be empty."""
+        """Add the SST file's next write records to the MVCC statistics; pass at
+        least one record.
+        """
         timestamps = ~keys.last(TS_SIZE).view(">u8").astype(np.uint64).ravel()
         kinds = values.data[values.starts]
         is_delete = kinds == DELETE
@@ -88,7 +92,9 @@ class MvccPropertiesCollector:
         self._last_key = keys[len(keys) - 1][:-TS_SIZE]
 
     def properties(self) -> dict[str, bytes]:
-        """Return the table properties; call this after all records were added."""
+        """Return the MVCC statistics as SST table properties; call this after all records were
+        added.
+        """
         noted = {
             **{f"tikv.num_{name}": count for name, count in self._counts.items()},
             "tikv.max_row_versions": self._max_row_versions,
@@ -100,7 +106,10 @@ class MvccPropertiesCollector:
         return {name: _number(value) for name, value in noted.items()}
 
     def _count_rows(self, is_new: Mask) -> None:
-        """Update the number of user keys and the maximum number of versions per key."""
+        """Update the number of user keys and the maximum number of versions per key from one batch.
+
+        `is_new` marks each record that is the first version of its user key.
+        """
         firsts = np.flatnonzero(is_new)
         self._counts["rows"] += len(firsts)
         before = int(firsts[0]) if len(firsts) else len(is_new)

@@ -59,7 +59,11 @@ def decode_data_key(data_key: bytes) -> bytes:
 
 
 def attach_raw_key(error: _Error, data_key: bytes) -> _Error:
-    """Set `error.raw_key` from a versioned data key, if that can be decoded, and return `error`."""
+    """Record in an error which user key it affects, and return the same error.
+
+    The user key is decoded from the versioned key `data_key` and stored in `error.raw_key`. If it
+    cannot be decoded, the error is unchanged.
+    """
     with contextlib.suppress(CorruptionError):
         error.raw_key = split_versioned(data_key)[0]
     return error

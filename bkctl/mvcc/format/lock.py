@@ -45,7 +45,10 @@ class Lock(Struct, frozen=True):
     secondaries: tuple[bytes, ...] = ()
 
     def blocks(self, raw_key: bytes, end_ts: int) -> bool:
-        """Return whether this lock leaves the key's value at `end_ts` undetermined."""
+        """Return whether this lock on `raw_key` blocks a read at the timestamp `end_ts`.
+
+        It does if its transaction may change the value and may commit at or before that timestamp.
+        """
         if self.start_ts > end_ts or self.lock_type in (LOCK, PESSIMISTIC, SHARED):
             return False
         if self.min_commit_ts > end_ts:
@@ -55,11 +58,12 @@ class Lock(Struct, frozen=True):
 
 
 class DecidedLock(Struct, frozen=True, omit_defaults=True):
-    """A lock whose transaction status is known; keys are raw user keys, and timestamps are TSOs.
+    """A transaction lock whose transaction is known to be committed or rolled back.
 
-    `commit_ts` is None if the transaction was rolled back. `is_presumed` means that no record
-    exists, and the status was inferred because the cluster is offline
-    (`bkctl.mvcc.scan.lock_inference`).
+    - `key`, `primary`: the locked key and the transaction's primary key, as raw user keys.
+    - `start_ts`, `commit_ts`: TSOs. `commit_ts` is None if the transaction was rolled back.
+    - `is_presumed`: whether no commit or rollback record exists, and the status was inferred
+      because the cluster is offline (`bkctl.mvcc.scan.lock_inference`).
     """
 
     key: Hex

@@ -105,9 +105,12 @@ class DamagedRecordError(CorruptionError):
 class WriteRecords(Struct):
     """A batch of parsed write CF records, stored as one array per field.
 
-    `varints` and `short_starts` are the offsets in `data` of each record's start_ts and short
-    value. `short_lengths` is -1 for a record without a short value. `fences` holds the GC fences,
-    with 0 for none.
+    - `data`: the bytes of all records.
+    - `types`: each record's type byte (Put, Delete, Lock or Rollback).
+    - `varints`: the offset in `data` of each record's start_ts, which is a varint.
+    - `short_starts`, `short_lengths`: the offset in `data` and the length of each inlined value.
+      The length is -1 if the record has none.
+    - `fences`: each record's GC fence timestamp, or 0 if it has none.
     """
 
     data: U8
@@ -119,9 +122,10 @@ class WriteRecords(Struct):
 
     @classmethod
     def read(cls, values: ByteStrings, types: U8 | None = None) -> WriteRecords:
-        """Parse write records; raise DamagedRecordError for the first corrupt one.
+        """Parse a batch of write CF records; raise DamagedRecordError for the first corrupt one.
 
-        `types` is the result of `check_types`, if the caller already has it.
+        `types` are the records' type bytes, if the caller has already obtained them from
+        `check_types`.
         """
         if types is None:
             types = check_types(values)
@@ -216,13 +220,20 @@ class WriteRecords(Struct):
 
 
 def _have_nine_byte_varints(rows: U8) -> bool:
-    """Return whether all rows start with a nine-byte varint."""
+    """Return whether every row of a byte matrix starts with a varint of exactly nine bytes.
+
+    That is the size of a present-day timestamp, for which there is a fast path.
+    """
     eight = np.bitwise_and.reduce(rows[:, :8].view("<u8")[:, 0])
     return bool(eight & _CONTINUED == _CONTINUED and rows[:, 8].max(initial=0) < 0x80)
 
 
 def _skip_varints(data: U8, starts: I64, ends: I64) -> tuple[I64, Mask]:
-    """Return the positions after 64-bit varints, and a mask of the truncated or overlong ones."""
+    """Skip the 64-bit varint at each of the offsets `starts` in `data`.
+
+    Return the offsets after the varints, and a mask of the invalid ones: those that exceed 64 bits
+    or extend past their record's end in `ends`.
+    """
     raw = gather(data, starts, _MAX_VARINT)
     continued = raw >= 0x80
     last = np.argmin(continued, axis=1)

@@ -70,5 +70,5 @@ def parse_write(value: bytes) -> WriteRecord:
 
 def _bytes(value: bytes, pos: int, length: int) -> bytes:
     if pos + length > len(value):
-        raise CorruptionError("a write record is truncated")
+        raise CorruptionError("the MVCC data is corrupt: a write record is truncated")
     return value[pos : pos + length]

@@ -33,7 +33,7 @@ MIN_BATCH_RECORDS = 4096
 # The hash table for matching keys has four to eight slots per key.
 _SPARE_BITS = 2
 
-Shown = Iterator[tuple[ByteStrings, ByteStrings]]
+VisibleBatches = Iterator[tuple[ByteStrings, ByteStrings]]
 """Batches of the keys and records that are visible in a store's snapshot, in key order."""
 
 
@@ -66,19 +66,25 @@ RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02")
 class ChangedRecords:
     """A scan of the records that differ between a store and a backup chain."""
 
-    def __init__(self, shown: Shown, chain: RecordSource, form: Form, shown_keys: KeySum) -> None:
-        """Prepare to compare the store's visible records, `shown`, with the backup chain's records.
+    def __init__(
+        self, visible: VisibleBatches, chain: RecordSource, form: Form, visible_keys: KeySum
+    ) -> None:
+        """Prepare to compare a store with the earlier backups (the backup chain) of the same key
+        range.
 
-        The key of every visible put is added to the digest `shown_keys`.
+        - `visible`: batches of the keys and records that are visible in the store.
+        - `chain`: a scan of the records in the backup chain.
+        - `form`: how to recognize puts and build deletes in this record format.
+        - `visible_keys`: a digest to which the key of every visible put is added.
         """
-        self._ours = _StoreSide(shown, form, shown_keys)
-        self._theirs = _ChainSide(chain, form, shown_keys)
+        self._ours = _StoreSide(visible, form, visible_keys)
+        self._theirs = _ChainSide(chain, form, visible_keys)
         self._form = form
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next keys that changed since the base backup, with their records.
 
-        Returns None at the end. Raises NoBaseError if the base backup cannot be compared with the
+        Return None at the end. Raise NoBaseError if the base backup cannot be compared with the
         store. Errors from reading the store propagate.
         """
         found: list[tuple[bytes, bytes]] = []
@@ -103,13 +109,15 @@ class ChangedRecords:
         key order.
         """
         rows, others = _unmatched_rows(ours, theirs)
-        shown = dict(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
+        visible = dict(
+            zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True)
+        )
         known = set(theirs.strings.take(others).tolist())
-        new = shown.keys() - known
+        new = visible.keys() - known
         changed = {key[:-TS_SIZE]: key for key in new}
-        found = [(key, shown[key]) for key in new]
+        found = [(key, visible[key]) for key in new]
         replaced = {key: deleted[key] for key in deleted.keys() & changed.keys()}
-        for key in known - shown.keys():
+        for key in known - visible.keys():
             user_key, ts = key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])
             if user_key in changed:
                 replaced[user_key] = key
@@ -118,7 +126,8 @@ class ChangedRecords:
         for user_key, key in replaced.items():
             if changed[user_key] > key:  # newer versions sort first
                 raise NoBaseError(
-                    f"key {user_key.hex().upper()} is older in the store than in the base backup"
+                    f"key {user_key.hex().upper()} is older in the store than in the base backup, "
+                    "so an incremental backup cannot record the change"
                 )
         return sorted(found)
 
@@ -161,10 +170,12 @@ def _unmatched_rows(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
 
 
 def _match_hashes(numbers: U64, others: U64) -> I64:
-    """Return each hash's index in `others`, or -1 if it is absent or, rarely, was not found.
+    """Look up each of the 64-bit key hashes `numbers` in the array of hashes `others`.
 
-    `others` are put in a table indexed by their top bits, where collisions overwrite entries. Both
-    arrays are in key order, so an overwritten entry is probably next to its neighbour's match.
+    Return each hash's index in `others`, or -1 if it is absent. Rarely, -1 is also returned for a
+    hash that is present, because the lookup table is indexed by the top bits and collisions
+    overwrite entries. Both arrays are in key order, so an overwritten entry is searched for next to
+    its neighbour's match.
     """
     bits = len(others).bit_length() + _SPARE_BITS
     shift, table = np.uint64(64 - bits), np.zeros(1 << bits, np.int32)
@@ -185,15 +196,15 @@ class _StoreSide:
     `reached` is the last user key that has been read.
     """
 
-    def __init__(self, shown: Shown, form: Form, shown_keys: KeySum) -> None:
-        self._shown, self._form, self._sum = shown, form, shown_keys
+    def __init__(self, visible: VisibleBatches, form: Form, visible_keys: KeySum) -> None:
+        self._visible, self._form, self._sum = visible, form, visible_keys
         self._keys = _Keys.none()
         self._values = ByteStrings.of(())
         self.reached = b""
 
     def fill(self) -> bool:
         """Refill the buffer if it is empty, and return whether it has records."""
-        if not len(self._values) and (read := next(self._shown, None)) is not None:
+        if not len(self._values) and (read := next(self._visible, None)) is not None:
             keys, self._values = read
             self._keys = _Keys(keys, self._sum.numbers(keys))
             self._sum.add_numbers(self._keys.numbers[self._form.is_put(self._values)])
@@ -201,7 +212,9 @@ class _StoreSide:
         return len(self._values) > 0
 
     def take(self, bound: bytes) -> tuple[_Keys, ByteStrings]:
-        """Remove and return the buffered keys and records up to `bound`."""
+        """Remove and return the buffered keys and records of the store, up to and including key
+        `bound`.
+        """
         taken, self._keys = self._keys.split(bound)
         stop, values = len(taken.strings), self._values
         self._values = values.slice(stop, len(values))
@@ -214,8 +227,8 @@ class _ChainSide:
     It holds both visible and deleted keys. `reached` is the last user key that has been read.
     """
 
-    def __init__(self, records: RecordSource, form: Form, shown_keys: KeySum) -> None:
-        self._records, self._form, self._sum = records, form, shown_keys
+    def __init__(self, records: RecordSource, form: Form, visible_keys: KeySum) -> None:
+        self._records, self._form, self._sum = records, form, visible_keys
         self._keys = _Keys.none()
         self._deleted: list[bytes] = []
         self.reached = b""
@@ -234,16 +247,21 @@ class _ChainSide:
         is_new = VersionKeys.read(keys, self.reached).is_new
         # Only a key's newest version matters, and it is visible if it is a put.
         is_put = self._form.is_put(values)
-        is_shown = is_new & is_put
-        shown = keys if is_shown.all() else keys.thinned(np.flatnonzero(is_shown)).packed()
-        self._keys = _Keys(shown, self._sum.numbers(shown))
+        is_visible = is_new & is_put
+        visible = keys if is_visible.all() else keys.thinned(np.flatnonzero(is_visible)).packed()
+        self._keys = _Keys(visible, self._sum.numbers(visible))
         self._deleted = keys.take(np.flatnonzero(is_new & ~is_put)).tolist()
         self.reached = keys[len(keys) - 1][:-TS_SIZE]
         return self.fill()
 
     def take(self, bound: bytes) -> tuple[_Keys, dict[bytes, bytes]]:
-        """Remove and return the visible keys up to `bound`, and the delete versions by user key."""
-        shown, self._keys = self._keys.split(bound)
+        """Remove the buffered keys of the backup chain up to and including `bound`, and return
+        them.
+
+        The first result has the keys that the chain would restore. The second maps each user key
+        that the chain has deleted to the versioned key of that delete.
+        """
+        visible, self._keys = self._keys.split(bound)
         end = bisect_right(self._deleted, bound)
         deleted, self._deleted = self._deleted[:end], self._deleted[end:]
-        return shown, {key[:-TS_SIZE]: key for key in deleted}
+        return visible, {key[:-TS_SIZE]: key for key in deleted}

@@ -49,26 +49,31 @@ class ChangedScanner(EntryScanner):
         chain: RecordSource | bytes,
         secret: bytes,
     ) -> None:
-        """Prepare to scan the data key range `[lower, upper)` for changes.
+        """Prepare to scan the data key range `[lower, upper)` for changes since the previous
+        backup.
 
-        `chain` is either a scan of the backup chain's records or a digest of the chain's keys.
-        During the scan, all visible keys are added to the digest `shown_keys`. Both digests are
-        keyed with `secret`.
+        - `since`, `end_ts`: the timestamps of the previous backup and of the new one.
+        - `chain`: the content of the earlier backups, either as a scan of their records or as a
+          digest of their keys.
+        - `secret`: the key for keyed hashing of that digest, and of the attribute `shown_keys`, a
+          digest to which the scan adds all visible keys.
         """
         super().__init__(database, lower, upper, _ANY_TIME, end_ts)
-        self._shown = EntryScanner(database, lower, upper, 0, end_ts, deletes_after=since)
+        self._visible = EntryScanner(database, lower, upper, 0, end_ts, deletes_after=since)
         self.shown_keys = KeySum(secret)
         if isinstance(chain, bytes):
-            self._writes = NewerRecords(self._shown, since, chain, KeySum(secret), self.shown_keys)
+            self._writes = NewerRecords(
+                self._visible, since, chain, KeySum(secret), self.shown_keys
+            )
         else:
-            self._writes = ChangedRecords(self._shown.shown(), chain, WRITES, self.shown_keys)
+            self._writes = ChangedRecords(self._visible.shown(), chain, WRITES, self.shown_keys)
 
     def count_decided(self, decider: Decider) -> None:
-        self._shown.count_decided(decider)
+        self._visible.count_decided(decider)
 
     @property
     def newest_ts(self) -> int:
-        return self._shown.newest_ts
+        return self._visible.newest_ts
 
 
 class NewerRecords:
@@ -125,15 +130,15 @@ class NewerRecords:
         Also add the batch's keys to the digests of the past and the present state.
         """
         picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
-        is_shown = np.zeros(len(keys), np.bool_)
-        is_shown[picked.candidates.take(picked.rows)] = True
+        is_visible = np.zeros(len(keys), np.bool_)
+        is_visible[picked.candidates.take(picked.rows)] = True
         is_put, is_old = picked.types == PUT, picked.keys.commit_ts <= self._since
         decided = is_old & (is_put | (picked.types == DELETE))
-        was_shown = decided & self._past.undecided(picked.keys.is_new, decided)
-        self._past.go_on(picked.keys.is_new, decided)
-        self._past_sum.add_numbers(numbers[was_shown & is_put])
-        self._present_sum.add_numbers(numbers[is_shown & is_put])
-        return np.flatnonzero(is_shown & ~is_old)
+        was_visible = decided & self._past.undecided(picked.keys.is_new, decided)
+        self._past.carry_over(picked.keys.is_new, decided)
+        self._past_sum.add_numbers(numbers[was_visible & is_put])
+        self._present_sum.add_numbers(numbers[is_visible & is_put])
+        return np.flatnonzero(is_visible & ~is_old)
 
 
 class ChangedRawScanner:
@@ -148,13 +153,17 @@ class ChangedRawScanner:
         layout: RawLayout,
         chain: RecordSource,
     ) -> None:
-        """Prepare the scan; `layout.start_ts` is the end of the backup chain."""
-        self._shown = RawScanner(database, family, lower, upper, layout, shows_all=True)
-        self._records = ChangedRecords(_batches(self._shown), chain, RAW_PAIRS, KeySum())
+        """Prepare to scan the RawKV keys in `[lower, upper)` for changes since the previous backup.
+
+        `chain` is a scan of the records in the earlier backups, and `layout.start_ts` is the
+        timestamp of the latest of these backups.
+        """
+        self._visible = RawScanner(database, family, lower, upper, layout, shows_all=True)
+        self._records = ChangedRecords(_batches(self._visible), chain, RAW_PAIRS, KeySum())
 
     @property
     def newest_ts(self) -> int:
-        return self._shown.newest_ts
+        return self._visible.newest_ts
 
     def scan_batch(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next batch of changed RawKV data keys and values, or None at the end.

@@ -103,7 +103,11 @@ class LongValues:
     def _resolved(
         self, keys: ByteStrings, stored: StoredValues
     ) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield (keys, values) in order, fetching values from blob files a few at a time."""
+        """Yield the keys with their actual values, in order, a few at a time.
+
+        `stored` are the values as the default CF holds them. Those that are only references to
+        Titan blob files are fetched from these files.
+        """
         assert self._scan is not None
         while len(keys):
             try:
@@ -116,8 +120,10 @@ class LongValues:
             keys, stored = keys.slice(count, len(keys)), stored.slice(count, len(stored))
 
     def _first_error(self, keys: ByteStrings, stored: StoredValues) -> CorruptionError | None:
-        """Return the error for the first unreadable value, or None if each can
-        be read by itself.
+        """Read the values of `keys` one at a time, to find which key made a batch read fail.
+
+        Return the error for the first unreadable value, with its key attached, or None if all can
+        be read.
         """
         assert self._scan is not None
         for row in range(len(keys)):

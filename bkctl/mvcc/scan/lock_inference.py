@@ -25,7 +25,11 @@ FindEnd = Callable[[bytes, int], End | None]
 def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
     """Infer the outcome of a transaction whose primary key has no commit or rollback record.
 
-    Return None if the store for one of its keys is unavailable.
+    This is valid only if the cluster is offline. `home` returns the store that holds a key, and
+    `find_end` looks up a key's commit or rollback record.
+
+    Return `(commit_ts,)` if the transaction is committed, `(None,)` if it is rolled back, and None
+    if the store for one of its keys is unavailable.
     """
     is_known, lock = _find_lock(primary, start_ts, home)
     if not is_known:

@@ -49,7 +49,9 @@ class Decider(Protocol):
         """Return the status of a lock's transaction, or None if it is unknown."""
 
     def why_undecided(self, lock: Lock) -> str:
-        """Explain why `decide` returned None for a lock."""
+        """Return, for an error message, the reason why the status of a lock's transaction is
+        unknown.
+        """
 
 
 class DecidedLocks:
@@ -72,10 +74,10 @@ class LockDecider:
     def __init__(
         self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
     ) -> None:
-        """Prepare to look up transactions in the stores that `open_stores` opens.
+        """Prepare to look up the status of transactions in the stores that `open_stores` returns.
 
-        `home` returns the store that holds a key. Pass it only for an offline cluster, where the
-        outcome of an unfinished transaction can be inferred.
+        `home` is a function that returns the store that holds a key. Pass it only for an offline
+        cluster: it enables inferring the outcome of transactions that never finished.
         """
         self._open_stores, self._home = open_stores, home
         self._known: dict[tuple[bytes, int], tuple[int | None, bool]] = {}
@@ -100,7 +102,9 @@ class LockDecider:
         return next((end for end in ends if end is not None), None)
 
     def why_undecided(self, lock: Lock) -> str:
-        """Explain why `decide` returned None for a lock."""
+        """Return, for an error message, the reason why the status of a lock's transaction is
+        unknown.
+        """
         key = versioned_key(lock.primary, 0)[:-TS_SIZE]
         for database in self._open_stores():
             value = database.get("lock", key)
@@ -129,7 +133,10 @@ def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | No
             try:
                 record = parse_write(value)
             except CorruptionError as e:
-                raise CorruptionError(f"{e} at key {key.hex().upper()}") from None
+                raise CorruptionError(
+                    f"{e} at key {key.hex().upper()} in the write column family, so the "
+                    "status of a transaction cannot be checked"
+                ) from None
             commit_ts = decode_ts(key[-TS_SIZE:])
             if record.start_ts == start_ts:
                 return (None if record.write_type == ROLLBACK else commit_ts,)
@@ -142,7 +149,11 @@ class WithDecided:
     """A scan of the write CF that also includes the writes of committed but still locked keys."""
 
     def __init__(self, scan: RecordScan, decided: Iterable[Record]) -> None:
-        """Merge a write CF scan with `decided`, the sorted write records of committed locks."""
+        """Merge a write CF scan with extra write records, in key order.
+
+        `decided` are the sorted write records for the keys that are still locked although their
+        transactions have committed.
+        """
 
         def stored() -> Iterator[Record]:
             while records := scan.take(_BATCH):
@@ -176,8 +187,8 @@ def _write_record(lock: Lock) -> bytes:
     """Return the write record that committing a lock produces."""
     if lock.lock_type not in (PUT, DELETE):
         raise CorruptionError(
-            f"cannot resolve a transaction lock of type {lock.lock_type} as committed: it "
-            "holds no value"
+            f"cannot resolve a transaction lock of type {lock.lock_type} as committed: it holds "
+            "no value, because it is neither a Put nor a Delete"
         )
     record = bytes([lock.lock_type]) + encode_uvarint(lock.start_ts)
     if lock.short_value is None:

@@ -60,7 +60,9 @@ class RawScanner:
     ) -> None:
         """Prepare to scan the RawKV data in the key range `[lower, upper)`.
 
-        With `shows_all`, API V2 keys that were written before `layout.start_ts` are returned too.
+        `layout` specifies the API version and the time range. An incremental scan (API V2) normally
+        returns only the keys written after `layout.start_ts`. With `shows_all`, it returns older
+        keys too.
         """
         self._scan = database.scan_columns(family, lower, upper)
         self._layout, self._shows_all = layout, shows_all
@@ -101,11 +103,11 @@ class RawScanner:
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         groups = np.cumsum(read.is_new)
         visible = np.flatnonzero(read.commit_ts <= np.uint64(layout.end_ts))
-        of_group = groups[visible]
+        visible_groups = groups[visible]
         # The newest version comes first. Group 0 continues the previous batch's last key.
-        before = np.concatenate(([0 if self._is_chosen else -1], of_group[:-1]))
-        chosen: I64 = visible[of_group != before]
-        is_last_chosen = bool(len(of_group)) and int(of_group[-1]) == int(groups[-1])
+        before = np.concatenate(([0 if self._is_chosen else -1], visible_groups[:-1]))
+        chosen: I64 = visible[visible_groups != before]
+        is_last_chosen = bool(len(visible_groups)) and int(visible_groups[-1]) == int(groups[-1])
         self._is_chosen = is_last_chosen or (self._is_chosen and int(groups[-1]) == 0)
         self._previous = keys[len(keys) - 1][:-TS_SIZE]
         if not len(chosen):
@@ -115,10 +117,10 @@ class RawScanner:
             changed: I64 = chosen[is_recent]
             return changed
         tails = Tails.read(keys.take(chosen), values.take(chosen))
-        is_shown = ~tails.is_deleted & ~tails.expired(layout)
+        is_returned = ~tails.is_deleted & ~tails.expired(layout)
         if self._shows_all:
-            is_shown |= tails.is_deleted & is_recent
-        live: I64 = chosen[is_shown]
+            is_returned |= tails.is_deleted & is_recent
+        live: I64 = chosen[is_returned]
         return live
 
 
@@ -178,9 +180,10 @@ def is_deletion(values: ByteStrings) -> Mask:
 def account_raw(
     counted: Accounting, keys: ByteStrings, values: ByteStrings, api_version: int
 ) -> None:
-    """Add stored RawKV records to `counted`, counting only their user keys and user values.
+    """Add stored RawKV records to the record count, byte count and checksum in `counted`.
 
-    Raise CorruptionError for a record that is invalid for the API version.
+    Only user keys and user values are counted, without timestamps, expiry times or flags. Raise
+    CorruptionError for a record that is invalid for the API version.
     """
     if api_version == API_V2:
         tails = Tails.read(keys, values)

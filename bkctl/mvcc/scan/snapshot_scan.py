@@ -50,10 +50,11 @@ class EntryScanner:
         end_ts: int,
         deletes_after: int | None = None,
     ) -> None:
-        """Prepare to scan the data key range `[lower, upper)`.
+        """Prepare to scan the data key range `[lower, upper)` for the versions visible at `end_ts`.
 
-        If `deletes_after` is set, the scan returns the deletes committed after that timestamp, even
-        in a full scan.
+        Only versions committed after `start_ts` are returned, so 0 requests a full scan. A full
+        scan normally omits deletes. If `deletes_after` is set, the scan returns the deletes
+        committed after that timestamp.
         """
         self.picker = Picker(start_ts, end_ts, deletes_after)
         self._database = database
@@ -71,7 +72,9 @@ class EntryScanner:
 
     @property
     def newest_ts(self) -> int:
-        """The newest commit timestamp read so far, even after `end_ts`."""
+        """The highest commit timestamp read so far, including versions that are too new for the
+        backup.
+        """
         return self.picker.newest_ts
 
     def check_locks(self, decider: Decider | None = None) -> list[DecidedLock]:
@@ -124,18 +127,19 @@ class EntryScanner:
             yield read
 
     def shown(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield batches of the visible keys and write records."""
+        """Yield batches of the keys and write records that are visible at the backup timestamp."""
         for read in self.reads():
             if (segment := self.picker.pick(*read)) is not None:
                 yield segment.keys, segment.values
 
     def scan_entries(self, room: int = 0, until: bytes | None = None) -> EntryBatch | None:
-        """Return the next batch of entries to back up, or None at the end of the scan.
+        """Return the next batch of key versions to back up, or None at the end of the scan.
 
-        `room` is the target size of the batch in bytes. Batches grow in steps of 1,024 entries, so
-        the last step may exceed it. The size of default CF values is estimated from earlier values.
-        The scan pauses at the data key `until`, and a later call can continue from there. Raise
-        CorruptionError if a record is corrupt.
+        - `room`: the target size of the batch in bytes. Batches grow in steps of 1,024 versions, so
+          the last step may exceed it. The size of default CF values is estimated from earlier ones.
+        - `until`: a data key at which the scan pauses. A later call can continue from there.
+
+        Raise CorruptionError if a record is corrupt.
         """
         while self._pending_size < BATCH_LIMIT and (until is None or self.picker.user_key < until):
             # Copy the few remaining entries, so that the previous read's buffers can be freed.
@@ -154,7 +158,10 @@ class EntryScanner:
         return self._next_batch(size) if size else None
 
     def _count_before(self, data_key: bytes | None) -> int:
-        """Return the number of pending entries before a data key."""
+        """Return how many key versions that were read but not yet returned sort before `data_key`.
+
+        If `data_key` is None, count all of them.
+        """
         count = self._pending_size
         if count and data_key is not None and self._pending[0].keys[0] >= data_key:
             return 0
@@ -198,7 +205,9 @@ def _lock_at(data_key: bytes, value: bytes) -> Lock:
     try:
         return parse_lock(value)
     except CorruptionError as e:
-        raise CorruptionError(f"{e} at key {data_key.hex().upper()}") from None
+        raise CorruptionError(
+            f"{e} at key {data_key.hex().upper()}, so the transaction lock cannot be read"
+        ) from None
 
 
 def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> KeyIsLockedError:

@@ -50,10 +50,12 @@ class DecidedKeys:
         undecided: Mask = events & 1 == 0
         return undecided
 
-    def go_on(self, is_new: Mask, decides: Mask) -> None:
-        """Remember whether a batch's last key has a version that hides its older versions.
+    def carry_over(self, is_new: Mask, decides: Mask) -> None:
+        """Carry state over to the next batch of MVCC versions, which may continue this batch's last
+        key.
 
-        The older versions may be in the next batch.
+        The state is whether that key already has a version that hides its older versions. `is_new`
+        marks the first version of each key, and `decides` the versions that hide older ones.
         """
         start = is_new.tobytes().rfind(1)
         if start >= 0:
@@ -65,8 +67,10 @@ class DecidedKeys:
 class Picked(Struct):
     """A batch of MVCC versions, with the result of selecting the visible ones.
 
-    `candidates` are the indexes of the versions that may be visible, and `records` are their parsed
-    write records. `rows` are the positions in `candidates` of the visible versions.
+    - `keys`, `values`, `types`: the key, write record and record type of every version.
+    - `candidates`: the indexes of the versions that may be visible.
+    - `records`: the parsed write records of the candidates.
+    - `rows`: the positions in `candidates` of the versions that are visible.
     """
 
     keys: VersionKeys
@@ -77,7 +81,9 @@ class Picked(Struct):
     rows: I64
 
     def segment(self) -> EntrySegment:
-        """Return the visible versions as entries."""
+        """Return the visible versions, each with its inlined value or the default CF key of its
+        value.
+        """
         keys, values = self.keys.strings, self.values
         candidates, records, rows = self.candidates, self.records, self.rows
         among = slice(None) if len(rows) == len(candidates) else rows
@@ -97,10 +103,11 @@ class Picked(Struct):
 
 
 class Picker:
-    """A selector of visible versions from batches in key order; `user_key` is the last key seen.
+    """Selects the MVCC versions that are visible at a timestamp from write CF batches in key order.
 
-    `newest_ts` is the newest commit timestamp seen, even after `end_ts`. `has_fenced` is set once a
-    GC fence has hidden a key, which removes the key without a delete.
+    - `user_key`: the last key seen, without its timestamp.
+    - `newest_ts`: the highest commit timestamp seen, including versions too new to be visible.
+    - `has_fenced`: whether a GC fence has hidden a key, which removes the key without a delete.
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
@@ -126,7 +133,10 @@ class Picker:
         return picked.segment() if len(picked.rows) else None
 
     def look_at(self, keys: ByteStrings, values: ByteStrings) -> Picked:
-        """Parse a batch and determine its visible versions; may raise CorruptionError."""
+        """Parse a batch of write CF records, and return it with its visible versions marked.
+
+        Raise CorruptionError for a corrupt record.
+        """
         read = VersionKeys.read(keys, self.user_key)
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         try:
@@ -156,10 +166,13 @@ class Picker:
             undecided = self._decisions.undecided(read.is_new, decides)
             is_emitted &= ~fenced
         rows = np.flatnonzero(is_emitted & (decides & undecided)[among])
-        self._decisions.go_on(read.is_new, decides)
+        self._decisions.carry_over(read.is_new, decides)
         self.user_key = keys[len(keys) - 1][:-TS_SIZE]
         return Picked(read, values, types, candidates, records, rows)
 
 
 def _at_key(error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
-    return attach_raw_key(CorruptionError(f"{error} at key {keys[row].hex().upper()}"), keys[row])
+    return attach_raw_key(
+        CorruptionError(f"{error} at key {keys[row].hex().upper()} in the write column family"),
+        keys[row],
+    )

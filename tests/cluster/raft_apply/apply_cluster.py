@@ -1,4 +1,4 @@
-"""Random histories of a store's regions: commands run on a model as soon as they are logged."""
+"""Generates random histories of a store's Regions, running each logged command on a model."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What a store that lags behind its cluster leaves on disk.
+"""Builds the data directory of a store that lags behind its cluster.
 
-`Local` is what it has: of each log a part, of that a part known to be committed, and a kv store
-which stands at a random index of each region. It is written as a data directory.
+`Local` is the store's state: a prefix of each Raft log, of which a prefix is known to be committed,
+and a KV store that has applied each Region's log up to a random index.
 """
 
 from __future__ import annotations

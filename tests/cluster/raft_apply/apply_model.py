@@ -1,7 +1,7 @@
-"""A store that applies commands, in plain dictionaries: what must come of a raft log.
+"""A dictionary-based model of a store, which gives the expected result of applying a Raft log.
 
-It follows TiKV's rules one at a time, by code of its own. A command is a dictionary (`epoch`,
-`writes` or `admin`); `encode` makes the entry of it that TiKV would have logged.
+It implements TiKV's rules independently of bkctl. A command is a dictionary (`epoch`, `writes` or
+`admin`), and `encode` converts it to the entry that TiKV would have logged.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Stores in memory, of a test's own making, and what comes of their raft logs."""
+"""Builds in-memory stores for tests, and applies their Raft logs."""
 
 from __future__ import annotations
 

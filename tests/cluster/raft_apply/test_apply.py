@@ -1,4 +1,4 @@
-"""Applying a raft log: merges in every order, and logs that nobody's TiKV would have written."""
+"""Tests applying a Raft log: merges in every order, and logs that TiKV would never write."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def two_regions() -> Logged:
     return store
 
 
-def test_a_merge_may_carry_less_than_is_not_known_to_be_committed() -> None:
+def test_merge_may_carry_only_some_of_the_uncommitted_entries() -> None:
     store = two_regions()
     whole = store.entries(2, put(b"n", b"1"), put(b"o", b"2"), put(b"p", b"3"), admin("prepare", 8))
     # Its leader knew that entries up to 7 were here; that they are committed was not known here.
@@ -36,7 +36,7 @@ def test_a_merge_may_carry_less_than_is_not_known_to_be_committed() -> None:
 
 
 @pytest.mark.parametrize("mode", ["committed", "all"])
-def test_what_a_merge_carries_counts_more_than_what_was_not_committed(mode: str) -> None:
+def test_entries_in_a_merge_command_override_uncommitted_entries(mode: str) -> None:
     store = two_regions()
     true = store.entries(2, put(b"n", b"1"), put(b"o", b"2"), admin("prepare", 7), term=8)
     stale = store.entries(2, put(b"n", b"1"), put(b"o", b"never"), put(b"p", b"never"), commit=6)
@@ -47,7 +47,7 @@ def test_what_a_merge_carries_counts_more_than_what_was_not_committed(mode: str)
     assert store.values() == {b"n": b"1", b"o": b"2"}
 
 
-def test_what_was_applied_and_never_was_committed_is_told() -> None:
+def test_applied_entry_that_was_never_committed_is_reported() -> None:
     store = two_regions()
     true = store.entries(1, put(b"a", b"1"), admin("prepare", 6), term=8)
     store.entries(1, put(b"a", b"never"), put(b"b", b"never"), commit=5)
@@ -58,7 +58,7 @@ def test_what_was_applied_and_never_was_committed_is_told() -> None:
     assert store.progress[2].replica.region.start_key == b"m"
 
 
-def test_a_source_that_lacks_what_was_committed_is_told_of_with_its_target() -> None:
+def test_merge_source_missing_committed_entries_fails_with_its_target() -> None:
     store = two_regions()
     store.entries(2, put(b"n", b"1"))
     store.entries(1, merging(RIGHT, 9))
@@ -69,7 +69,7 @@ def test_a_source_that_lacks_what_was_committed_is_told_of_with_its_target() -> 
         assert "is missing those from 7 on" in store.trouble(region_id)
 
 
-def test_a_region_that_a_split_makes_can_be_merged_at_once() -> None:
+def test_region_created_by_a_split_can_be_merged_immediately() -> None:
     store = two_regions()
     child = Region(90, b"m", b"t", 1, 2, peers(90))
     store.entries(2, admin("split", ([(b"t", 90, [901, 902])], True)))
@@ -83,7 +83,7 @@ def test_a_region_that_a_split_makes_can_be_merged_at_once() -> None:
     assert store.values() == {b"n": b"1"}
 
 
-def test_a_merge_that_had_to_wait_goes_on_where_it_was() -> None:
+def test_postponed_merge_resumes_where_it_stopped() -> None:
     store = Logged()
     middle = region(3, b"h", b"m")
     for each in (region(1, b"", b"h"), RIGHT, middle):
@@ -102,7 +102,7 @@ def test_a_merge_that_had_to_wait_goes_on_where_it_was() -> None:
     assert store.values() == {b"i": b"1"}
 
 
-def test_a_split_makes_regions_that_are_in_no_flashback() -> None:
+def test_regions_created_by_a_split_are_not_in_flashback() -> None:
     store = Logged()
     store.region(region(1, b"", b"", flashback=7))
     command = admin("split", ([(b"t", 90, [901, 902])], True)) | {"flashback": True}
@@ -129,7 +129,7 @@ def test_a_region_that_merges_itself_is_refused() -> None:
     assert "merges Region 1, which waits for this Region" in store.trouble(1)
 
 
-def test_merges_of_merges_may_be_as_deep_as_they_like() -> None:
+def test_merges_can_nest_to_any_depth() -> None:
     store = Logged()
     for number in range(DEPTH):
         key = b"" if number == 0 else b"%06d" % number
@@ -167,7 +167,7 @@ def test_merges_of_merges_may_be_as_deep_as_they_like() -> None:
         (put(b"a", b"1") | {"writes": [("put", "nosuch", b"a", b"1")]}, "column family nosuch"),
     ],
 )
-def test_what_tikv_does_not_survive_is_told(command: Any, why: str) -> None:
+def test_commands_that_would_crash_tikv_are_reported(command: Any, why: str) -> None:
     store = two_regions()
     store.entries(1, put(b"a", b"1"), command, put(b"a", b"2"))
     store.apply()
@@ -178,7 +178,7 @@ def test_what_tikv_does_not_survive_is_told(command: Any, why: str) -> None:
 
 
 @pytest.mark.parametrize("field", ["change_peer", "change_peer_v2", "switch_witnesses"])
-def test_an_admin_command_without_its_request_is_told(field: str) -> None:
+def test_an_admin_command_without_its_request_is_reported(field: str) -> None:
     kind = {"change_peer": "change", "change_peer_v2": "changes", "switch_witnesses": "witness"}
     store = two_regions()
     message = encode(6, 6, admin("hash", None))
@@ -190,7 +190,7 @@ def test_an_admin_command_without_its_request_is_told(field: str) -> None:
 CODES = {"change": 1, "changes": 11, "witness": 14}
 
 
-def test_an_epoch_that_cannot_grow_is_told() -> None:
+def test_epoch_overflow_is_reported() -> None:
     for kind, what in (
         ("split", ([(b"c", 90, [901, 902])], True)),
         ("change", ("add", Peer(99, 9))),
@@ -204,7 +204,7 @@ def test_an_epoch_that_cannot_grow_is_told() -> None:
 
 
 @pytest.mark.parametrize("key", [b"", b"zz"])
-def test_splits_at_no_key_of_the_region_have_no_effect(key: bytes) -> None:
+def test_splits_outside_the_region_have_no_effect(key: bytes) -> None:
     store = two_regions()
     store.entries(1, admin("split", ([(key, 0, [901, 902])], True)), put(b"a", b"1"))
     progress = store.apply()
@@ -212,13 +212,13 @@ def test_splits_at_no_key_of_the_region_have_no_effect(key: bytes) -> None:
     assert store.values() == {b"a": b"1"}
 
 
-def test_a_region_whose_id_is_0_is_one_like_others() -> None:
+def test_region_id_0_is_handled_like_any_other() -> None:
     store = two_regions()
     store.entries(1, admin("split", ([(b"c", 0, [901, 902])], True)))
     assert store.apply()[0].trouble is None
 
 
-def test_a_region_without_a_peer_here_is_told() -> None:
+def test_region_without_a_peer_on_this_store_is_reported() -> None:
     store = Logged()
     store.region(region(1, b"", b"", peers=peers(1, 2, 3)))
     store.entries(1, put(b"a", b"1"))
@@ -245,7 +245,7 @@ def test_a_kv_store_ahead_of_its_log(applied: int, commit: int, trouble: str) ->
     assert store.values() == {}
 
 
-def test_a_commit_index_without_a_log_is_a_loss() -> None:
+def test_commit_index_without_a_log_is_data_loss() -> None:
     store = two_regions()
     state = raft_serverpb_pb2.RaftApplyState(applied_index=5, commit_index=9, commit_term=6)
     key = b"\x01\x02" + (1).to_bytes(8, "big") + b"\x03"
@@ -254,7 +254,7 @@ def test_a_commit_index_without_a_log_is_a_loss() -> None:
     assert "raft state doesn't exist" in store.trouble(1)
 
 
-def test_ranges_are_deleted_even_if_the_rest_of_their_command_is_not_for_the_region() -> None:
+def test_range_delete_applies_even_if_the_rest_of_its_command_is_rejected() -> None:
     store = two_regions()
     writes = [("range", "default", b"a", b"c", False), ("put", "default", b"z", b"outside")]
     both = {"epoch": (1, 1), "writes": writes}

@@ -1,4 +1,4 @@
-"""A raft log is applied as a model of TiKV's own rules applies it, in random histories."""
+"""Tests Raft log replay against a model of TiKV's rules, with random histories."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_logs_are_applied_as_a_model_applies_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["committed", "all", "ignore"])
-def test_a_source_shows_what_the_model_has(tmp_path: Path, mode: str) -> None:
+def test_opened_store_matches_the_model(tmp_path: Path, mode: str) -> None:
     for seed in range(1, 2 + ROUNDS // 30):
         folder = tmp_path / f"{seed}"
         local = make(-seed, mode, folder)

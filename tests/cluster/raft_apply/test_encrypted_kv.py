@@ -1,4 +1,4 @@
-"""The raft log is applied to a view of an encrypted store as to a plain one, nothing in plain."""
+"""Tests that a Raft log is applied to an encrypted store without writing plaintext."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def operate(kv: RocksKv | EncryptedKv, sst: Path, seed: int) -> list[object]:
 
 
 @pytest.mark.parametrize("piece", [1, 3000, 8 << 20])
-def test_writes_are_read_and_last_as_rocksdb_has_them(
+def test_writes_are_read_and_persisted_as_with_rocksdb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, piece: int
 ) -> None:
     seed = piece
@@ -110,7 +110,9 @@ def encrypt_all(store: Path) -> EncryptedStore:
     return encrypted
 
 
-def test_what_only_the_raft_log_has_is_backed_up(cut_store: Path, tmp_path: Path) -> None:
+def test_writes_that_are_only_in_the_raft_log_are_backed_up(
+    cut_store: Path, tmp_path: Path
+) -> None:
     def applied(options: SourceOptions) -> object:
         with open_source(options) as source:
             database = open_database(source.db_dir, source.path)
@@ -147,7 +149,7 @@ def test_what_only_the_raft_log_has_is_backed_up(cut_store: Path, tmp_path: Path
     assert figures == [1500, 360150, f"{9974316431638705321:016x}"]
 
 
-def test_a_raft_log_that_is_not_what_its_entry_says_is_refused(cut_store: Path) -> None:
+def test_raft_log_that_contradicts_its_entry_is_refused(cut_store: Path) -> None:
     store = encrypt_all(cut_store)
     for name in [name for name in store.infos if name.endswith(".raftlog")]:
         store.infos[name].iv = bytes(16)

@@ -1,4 +1,4 @@
-"""Backups of a store that is being written to have all that was acknowledged before they began."""
+"""Tests that a backup of a running store has all writes acknowledged before it started."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.thorough
 ROUNDS = rounds(2, soak=15)
 
 
-def test_what_was_acknowledged_before_a_backup_is_in_it(tmp_path: Path) -> None:
+def test_backup_contains_all_writes_acknowledged_before_it(tmp_path: Path) -> None:
     store = tmp_path / "store"
     writer = subprocess.Popen(
         [sys.executable, "-m", "tests.cluster.raft_apply.live_store", str(store)],

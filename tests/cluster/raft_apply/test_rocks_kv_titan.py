@@ -1,4 +1,4 @@
-"""A raft log is applied to a store whose values lie in blob files, as to any other."""
+"""Tests applying a Raft log to a store that keeps values in Titan blob files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Through when a region is complete whose log has entries that were not applied."""
+"""Tests the recovery point of a Region that has unapplied Raft log entries."""
 
 from __future__ import annotations
 
@@ -58,13 +58,15 @@ def through(*left: Any, applied: int = 1) -> int | None:
         ([command(commit(100)), b"no command"], 0),
     ],
 )
-def test_it_is_complete_through_what_comes_before_all_that_was_left(
+def test_recovery_point_precedes_all_unapplied_writes(
     left: list[Any], expected: int | None
 ) -> None:
     assert through(*left) == expected
 
 
-def test_of_a_long_log_nobody_can_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_point_is_unknown_with_too_many_unapplied_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(unapplied, "_MAX_ENTRIES", 5)
     assert through(*[command(commit(100))] * 5) == 99
     assert through(*[command(commit(100))] * 6) == 0

@@ -1,4 +1,4 @@
-"""Small logs whose entries tell where they belong."""
+"""Builds small Raft logs in which each entry's content identifies the entry."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A second reader of raft-engine's files: plain, slow, one entry at a time, all in memory.
+"""A simple, slow, in-memory reader of Raft Engine files, to compare bkctl's reader with.
 
-It knows nothing of pinning, of memory or of damage: it stops at the first batch that is not sound.
+It takes no snapshot, does not limit memory, and stops at the first invalid batch.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A raft-engine of the tests' own: random histories, and the files that they leave.
+"""Simulates Raft Engine, to produce the files of random histories.
 
-It does what raft-engine does to its files: appends, begins new ones, rewrites what old ones hold,
-purges, keeps files for recycling, and dies at any moment.
+Like Raft Engine, it appends, starts new files, rewrites the content of old ones, purges files and
+keeps them for recycling. It can crash at any moment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Log batches: vectors written down by hand, and all that makes no sense is told."""
+"""Tests parsing of Raft Engine log batches, with fixed byte vectors and malformed input."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_batch_written_by_hand_is_read() -> None:
     assert read_spans(items, 5, 3) == []
 
 
-def test_the_tests_writer_writes_the_same() -> None:
+def test_fixture_writer_produces_the_reference_bytes() -> None:
     batch = Batch().entries(300, 7, [b"ab", b"c"]).compact(5, 9)
     assert batch.encode(11) == WHOLE
 
@@ -103,7 +103,7 @@ def test_compressed_entries_are_read() -> None:
         "ffffffffffffffffff01 05 02 01",  # more items than there are
     ],
 )
-def test_items_that_make_no_sense_are_told(items: str) -> None:
+def test_malformed_items_are_reported(items: str) -> None:
     with pytest.raises(CorruptionError):
         read_items(bytes.fromhex(items))
 
@@ -119,13 +119,13 @@ def test_items_that_make_no_sense_are_told(items: str) -> None:
         (100, 0, 97),  # items behind the end
     ],
 )
-def test_headers_that_make_no_sense_are_told(size: int, compression: int, items_at: int) -> None:
+def test_malformed_headers_are_reported(size: int, compression: int, items_at: int) -> None:
     data = (size << 8 | compression).to_bytes(8, "big") + items_at.to_bytes(8, "big")
     with pytest.raises(CorruptionError, match=r"header|compression"):
         read_header(data)
 
 
-def test_entries_begin_where_those_of_other_regions_end() -> None:
+def test_entry_offsets_continue_across_regions() -> None:
     batch = Batch().entries(1, 10, [b"x" * 1000] * 3).entries(2, 20, [b"y" * 9])
     batch.put(3, b"R", b"").entries(1, 13, [b"z"]).entries(2, 20, [b"", b"last"])
     encoded = batch.encode()
@@ -143,14 +143,14 @@ def test_entries_begin_where_those_of_other_regions_end() -> None:
 
 
 @pytest.mark.parametrize("ends", [(5, 3), (2, 9)])
-def test_entries_that_overlap_or_pass_the_end_are_told(ends: tuple[int, int]) -> None:
+def test_entries_that_overlap_or_pass_the_end_are_reported(ends: tuple[int, int]) -> None:
     item = Item(ENTRIES, 1, 1, 2, b"", varint(ends[0]) + varint(ends[1]))
     with pytest.raises(CorruptionError, match="entries of Region 1"):
         read_spans([item], 1, 8)
 
 
 @pytest.mark.parametrize("declared", [0, 4999, 5001, 1 << 28, 0xFFFFFFFF])
-def test_a_wrong_plain_size_is_told_before_memory_is_taken(declared: int) -> None:
+def test_wrong_uncompressed_size_is_reported_before_allocation(declared: int) -> None:
     packed = declared.to_bytes(4, "little") + lz4.block.compress(b"x" * 5000, store_size=False)
     whole = bytes(16) + packed + bytes(4)
     with pytest.raises(CorruptionError, match="LZ4"):
@@ -158,7 +158,7 @@ def test_a_wrong_plain_size_is_told_before_memory_is_taken(declared: int) -> Non
 
 
 @pytest.mark.parametrize("place", [*range(len(WHOLE))])
-def test_a_flipped_byte_is_told(place: int) -> None:
+def test_a_flipped_byte_is_reported(place: int) -> None:
     damaged = bytearray(WHOLE)
     damaged[place] ^= 0x10
     with pytest.raises(CorruptionError):

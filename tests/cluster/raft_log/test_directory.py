@@ -1,4 +1,4 @@
-"""The files of a raft log are opened as they were at one moment."""
+"""Tests that a Raft log's files are opened as a consistent set."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ class Opening:
         return self.opened[-1]
 
 
-def test_names_of_files() -> None:
+def test_file_names_are_parsed() -> None:
     assert parse_name("0000000000000012.raftlog") == FileId(Queue.APPEND, 12)
     assert parse_name("0000000000000012.rewrite") == FileId(Queue.REWRITE, 12)
     for other in ("LOCK", "0000000000000012.raftlog.reserved", "12.raftlog", "swap"):
         assert parse_name(other) is None
 
 
-def test_the_rewrite_queue_comes_first_each_by_number(tmp_path: Path) -> None:
+def test_files_are_ordered_by_queue_then_by_number(tmp_path: Path) -> None:
     make(tmp_path, 9, 10, 11)
     make(tmp_path, 1, 2, suffix="rewrite")
     (tmp_path / "0000000000000012.raftlog.reserved").write_bytes(b"")
@@ -64,7 +64,7 @@ def test_the_rewrite_queue_comes_first_each_by_number(tmp_path: Path) -> None:
         assert files.ignored == ()
 
 
-def test_files_before_a_hole_are_left_out(tmp_path: Path) -> None:
+def test_files_before_a_gap_in_the_numbers_are_skipped(tmp_path: Path) -> None:
     make(tmp_path, 1, 2, 5, 7, 8)
     make(tmp_path, 3, 5, suffix="rewrite")
     with LogFiles([tmp_path], PlainFile) as files:
@@ -81,7 +81,7 @@ def test_files_before_a_hole_are_left_out(tmp_path: Path) -> None:
         ]
 
 
-def test_a_second_folder_is_part_of_the_log(tmp_path: Path) -> None:
+def test_spill_directory_is_part_of_the_log(tmp_path: Path) -> None:
     spill = tmp_path / "spill"
     spill.mkdir()
     make(tmp_path, 1, 3)
@@ -94,19 +94,19 @@ def test_a_second_folder_is_part_of_the_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("names", [[], ["0000000000000001.rewrite"]])
-def test_a_log_without_files_is_told(tmp_path: Path, names: list[str]) -> None:
+def test_a_log_without_files_is_reported(tmp_path: Path, names: list[str]) -> None:
     for name in names:
         (tmp_path / name).write_bytes(b"")
     with pytest.raises(CorruptionError, match=r"no \*\.raftlog file"):
         LogFiles([tmp_path], PlainFile)
 
 
-def test_a_folder_that_cannot_be_read_is_told(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_read_is_reported(tmp_path: Path) -> None:
     with pytest.raises(SourceError, match=r"none: the Raft log directory cannot be read"):
         LogFiles([tmp_path / "none"], PlainFile)
 
 
-def test_a_file_that_cannot_be_opened_is_told(tmp_path: Path) -> None:
+def test_a_file_that_cannot_be_opened_is_reported(tmp_path: Path) -> None:
     make(tmp_path, 1, 2)
 
     def denied(path: Path) -> PlainFile:
@@ -120,14 +120,14 @@ def test_a_file_that_cannot_be_opened_is_told(tmp_path: Path) -> None:
     assert os.listdir("/proc/self/fd") == before
 
 
-def test_a_file_purged_while_they_are_opened_has_them_opened_again(tmp_path: Path) -> None:
+def test_files_are_reopened_if_one_is_purged_during_opening(tmp_path: Path) -> None:
     make(tmp_path, 1, 2, 3)
     opening = Opening(1, (tmp_path / "0000000000000001.raftlog").unlink)
     with LogFiles([tmp_path], opening) as files:
         assert [file.id.number for file in files.files] == [2, 3]
 
 
-def test_a_file_purged_after_it_was_opened_has_them_opened_again(tmp_path: Path) -> None:
+def test_files_are_reopened_if_an_opened_one_is_purged(tmp_path: Path) -> None:
     make(tmp_path, 1, 2, 3)
     opening = Opening(3, (tmp_path / "0000000000000001.raftlog").unlink)
     with LogFiles([tmp_path], opening) as files:
@@ -136,7 +136,7 @@ def test_a_file_purged_after_it_was_opened_has_them_opened_again(tmp_path: Path)
     assert all(reader.fileno() < 0 for reader in opening.opened)
 
 
-def test_a_file_recycled_while_they_are_opened_has_them_opened_again(tmp_path: Path) -> None:
+def test_files_are_reopened_if_one_is_recycled_during_opening(tmp_path: Path) -> None:
     make(tmp_path, 1, 2, 3)
 
     def recycle() -> None:
@@ -146,7 +146,7 @@ def test_a_file_recycled_while_they_are_opened_has_them_opened_again(tmp_path: P
         assert [file.id.number for file in files.files] == [2, 3, 4]
 
 
-def test_a_file_replaced_while_they_are_opened_has_them_opened_again(tmp_path: Path) -> None:
+def test_files_are_reopened_if_one_is_replaced_during_opening(tmp_path: Path) -> None:
     make(tmp_path, 1, 2)
 
     def replace() -> None:
@@ -159,7 +159,7 @@ def test_a_file_replaced_while_they_are_opened_has_them_opened_again(tmp_path: P
         assert not files.is_recycled(files.files[0])
 
 
-def test_a_file_begun_meanwhile_need_not_be_there(tmp_path: Path) -> None:
+def test_file_created_during_opening_may_be_omitted(tmp_path: Path) -> None:
     make(tmp_path, 1, 2)
     opening = Opening(2, lambda: make(tmp_path, 3))
     with LogFiles([tmp_path], opening) as files:
@@ -167,13 +167,13 @@ def test_a_file_begun_meanwhile_need_not_be_there(tmp_path: Path) -> None:
         assert len(opening.opened) == 2
 
 
-def test_a_hole_must_still_be_one_when_they_are_listed_again(tmp_path: Path) -> None:
+def test_gap_in_file_numbers_is_confirmed_by_a_second_listing(tmp_path: Path) -> None:
     make(tmp_path, 1, 3)
     with LogFiles([tmp_path], Opening(3, lambda: make(tmp_path, 2))) as files:
         assert [file.id.number for file in files.files] == [1, 2, 3]
 
 
-def test_a_store_that_changes_all_the_time_is_given_up(tmp_path: Path) -> None:
+def test_opening_fails_if_the_files_keep_changing(tmp_path: Path) -> None:
     make(tmp_path, 1, 2)
     count = 0
 
@@ -190,7 +190,7 @@ def test_a_store_that_changes_all_the_time_is_given_up(tmp_path: Path) -> None:
     assert count == 400
 
 
-def test_a_file_is_recycled_once_it_has_lost_its_name(tmp_path: Path) -> None:
+def test_renamed_file_counts_as_recycled(tmp_path: Path) -> None:
     make(tmp_path, 1, 2)
     make(tmp_path, 1, 2, suffix="rewrite")
     with LogFiles([tmp_path], PlainFile) as files:
@@ -201,7 +201,7 @@ def test_a_file_is_recycled_once_it_has_lost_its_name(tmp_path: Path) -> None:
         assert [files.is_recycled(file) for file in files.files] == [False, False, True, False]
 
 
-def test_more_files_than_may_be_open_are_told(
+def test_exceeding_the_open_file_limit_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make(tmp_path, 1)

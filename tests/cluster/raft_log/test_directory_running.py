@@ -43,7 +43,7 @@ def acked(folder: Path) -> int:
     return int.from_bytes((folder / "acked").read_bytes()[:8], "big")
 
 
-def test_all_that_was_written_before_is_read_whatever_the_store_does(
+def test_earlier_writes_are_read_while_the_store_keeps_writing(
     tmp_path: Path, live_log: Path
 ) -> None:
     read: list[int] = []

@@ -1,4 +1,4 @@
-"""A raft-engine's log: what it answers, and that the store may go on while it is read."""
+"""Tests reading a Raft Engine log, including while the store keeps running."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.cluster.raft_log.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, 
 
 
 @pytest.mark.parametrize("copied", [False, True])
-def test_a_log_answers(tmp_path: Path, copied: bool) -> None:
+def test_log_returns_its_regions_states_and_entries(tmp_path: Path, copied: bool) -> None:
     make_log(tmp_path)
     FileWriter(tmp_path, 5).add(Batch().put(0, b"\x01", b"ident").put(9, b"R", state(5))).write()
     with PinnedRaftEngine([tmp_path], copy_to=tmp_path if copied else None) as pinned:
@@ -57,7 +57,7 @@ def test_regions_without_entries_or_records(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("low", "high"), [(9, 12), (45, 51), (60, 61)])
-def test_entries_that_are_not_held_are_told_at_once(tmp_path: Path, low: int, high: int) -> None:
+def test_missing_entries_are_reported_immediately(tmp_path: Path, low: int, high: int) -> None:
     make_log(tmp_path)
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
@@ -65,7 +65,7 @@ def test_entries_that_are_not_held_are_told_at_once(tmp_path: Path, low: int, hi
             log.entries(2, low, high)
 
 
-def test_entries_behind_the_last_index_do_not_count(tmp_path: Path) -> None:
+def test_entries_after_the_last_index_are_ignored(tmp_path: Path) -> None:
     make_log(tmp_path)
     FileWriter(tmp_path, 5).add(Batch().put(1, b"R", state(47)).put(2, b"R", state(9))).write()
     with PinnedRaftEngine([tmp_path]) as pinned:
@@ -76,7 +76,7 @@ def test_entries_behind_the_last_index_do_not_count(tmp_path: Path) -> None:
             log.entries(1, 40, 49)
 
 
-def test_the_last_of_several_items_in_one_batch_counts(tmp_path: Path) -> None:
+def test_last_of_several_items_in_one_batch_wins(tmp_path: Path) -> None:
     batch = Batch()
     batch.entries(1, 10, [entry(i, 4, b"old") for i in range(10, 15)])
     add(batch, 1, 12, 2)
@@ -88,7 +88,7 @@ def test_the_last_of_several_items_in_one_batch_counts(tmp_path: Path) -> None:
         assert indexes(log, 1, 12, 15) == [12, 13, 14]
 
 
-def test_a_hole_in_the_append_queue_names_its_place(tmp_path: Path) -> None:
+def test_gap_in_the_append_queue_is_reported_with_its_location(tmp_path: Path) -> None:
     file = FileWriter(tmp_path, 1)
     add_at = [add(Batch(), 8, first, 2) for first in (10, 13)]
     path = file.add(add_at[0]).add(add_at[1]).write()
@@ -128,14 +128,14 @@ def rewritten(folder: Path, marks: list[bytes]) -> RaftEngineLog:
         ([END], 10),
     ],
 )
-def test_a_rewrite_of_several_batches_counts_as_a_whole(
+def test_rewrite_of_several_batches_is_atomic(
     tmp_path: Path, marks: list[bytes], last: int
 ) -> None:
     log = rewritten(tmp_path, marks)
     assert log.last_index(1) == last
 
 
-def test_a_rewrite_begun_again_counts_from_there(tmp_path: Path) -> None:
+def test_restarted_rewrite_discards_its_earlier_batches(tmp_path: Path) -> None:
     FileWriter(tmp_path, 1).write()
     file = FileWriter(tmp_path, 1, "rewrite")
     for first, mark in ((10, BEGIN), (20, BEGIN), (21, END)):
@@ -146,14 +146,14 @@ def test_a_rewrite_begun_again_counts_from_there(tmp_path: Path) -> None:
         assert (log.first_index(1), log.last_index(1)) == (20, 21)
 
 
-def test_an_unknown_mark_of_a_group_is_told(tmp_path: Path) -> None:
+def test_unknown_atomic_group_marker_is_reported(tmp_path: Path) -> None:
     with pytest.raises(
         CorruptionError, match=r"0001\.rewrite: .*atomic group's marker has the invalid value 7"
     ):
         rewritten(tmp_path, [b"\x07"])
 
 
-def test_an_entry_that_is_another_is_told(tmp_path: Path) -> None:
+def test_entry_with_the_wrong_index_is_reported(tmp_path: Path) -> None:
     file = FileWriter(tmp_path, 1).add(Batch().entries(6, 10, [entry(11, 5), b"\xff\xff"]))
     path = file.write()
     with PinnedRaftEngine([tmp_path]) as pinned:
@@ -166,7 +166,7 @@ def test_an_entry_that_is_another_is_told(tmp_path: Path) -> None:
             log.term_of(6, 11)
 
 
-def test_a_damaged_state_is_told(tmp_path: Path) -> None:
+def test_a_corrupt_state_is_reported(tmp_path: Path) -> None:
     FileWriter(tmp_path, 1).add(Batch().put(6, b"R", b"\xff")).write()
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
@@ -197,7 +197,7 @@ def test_few_blocks_are_kept_in_memory(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("copied", [False, True])
-def test_nothing_is_left_open_or_behind(tmp_path: Path, copied: bool) -> None:
+def test_no_descriptors_or_temporary_files_remain(tmp_path: Path, copied: bool) -> None:
     make_log(tmp_path)
     before = set(os.listdir("/proc/self/fd"))
     names = sorted(os.listdir(tmp_path))
@@ -210,7 +210,7 @@ def test_nothing_is_left_open_or_behind(tmp_path: Path, copied: bool) -> None:
     assert set(os.listdir("/proc/self/fd")) == before
 
 
-def test_no_room_for_the_copy_is_told(tmp_path: Path) -> None:
+def test_no_space_for_the_copy_is_reported(tmp_path: Path) -> None:
     make_log(tmp_path)
     with (
         PinnedRaftEngine([tmp_path], copy_to=tmp_path / "none") as pinned,
@@ -219,7 +219,7 @@ def test_no_room_for_the_copy_is_told(tmp_path: Path) -> None:
         pinned.read({})
 
 
-def test_files_left_out_are_noted(tmp_path: Path) -> None:
+def test_skipped_files_are_listed_in_the_notes(tmp_path: Path) -> None:
     make_log(tmp_path)
     (tmp_path / "0000000000000002.raftlog").unlink()
     with PinnedRaftEngine([tmp_path]) as pinned:
@@ -230,7 +230,7 @@ def test_files_left_out_are_noted(tmp_path: Path) -> None:
         assert log.first_index(1) == 30
 
 
-def test_a_compacted_entry_is_there_for_a_running_kv_store_pinned_before(tmp_path: Path) -> None:
+def test_compacted_entry_is_kept_for_an_earlier_snapshot_of_a_running_store(tmp_path: Path) -> None:
     make_log(tmp_path)
     FileWriter(tmp_path, 5).add(Batch().compact(1, 45).compact(2, 45)).write()
     with PinnedRaftEngine([tmp_path], copy_to=tmp_path) as pinned:
@@ -239,7 +239,7 @@ def test_a_compacted_entry_is_there_for_a_running_kv_store_pinned_before(tmp_pat
         assert indexes(log, 1, 30, 50) == [*range(30, 50)]
 
 
-def test_a_compacted_entry_of_a_store_that_is_down_is_lost_as_to_tikv(tmp_path: Path) -> None:
+def test_compacted_entry_of_a_stopped_store_is_lost_as_in_tikv(tmp_path: Path) -> None:
     make_log(tmp_path)
     FileWriter(tmp_path, 5).add(Batch().compact(1, 45).compact(2, 45)).write()
     with PinnedRaftEngine([tmp_path]) as pinned:

@@ -1,4 +1,4 @@
-"""Hostile and damaged raft logs: one clear line for each, and no end of the process but its own."""
+"""Tests that malicious or corrupt Raft logs give a one-line error and never crash the process."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def values(store: Path) -> dict[bytes, bytes]:
     return {key: value for key, value in pairs if key[:1] == b"z"}
 
 
-def test_a_file_that_is_ingested_shows_all_it_has(tmp_path: Path) -> None:
+def test_all_keys_of_an_ingested_file_are_visible(tmp_path: Path) -> None:
     store = make_store(tmp_path / "s", [whole()], r1=[put(b"a", b"1"), ingest(), put(b"b", b"2")])
     path = write_sst(store / "import" / INGEST, b"za", b"zb", b"zc")
     before = path.read_bytes()
@@ -103,7 +103,7 @@ def test_a_file_that_is_ingested_shows_all_it_has(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["gone", "garbled", "cut", "empty", "folder", "damaged"])
-def test_a_file_to_ingest_that_is_not_sound_is_told(tmp_path: Path, kind: str) -> None:
+def test_invalid_file_to_ingest_is_reported(tmp_path: Path, kind: str) -> None:
     store = make_store(tmp_path / "s", [whole()], r1=[put(b"a", b"1"), ingest()])
     path = store / "import" / INGEST
     content = write_sst(path, *(b"z%06d" % number for number in range(500))).read_bytes()
@@ -122,7 +122,7 @@ def test_a_file_to_ingest_that_is_not_sound_is_told(tmp_path: Path, kind: str) -
 
 
 @pytest.mark.parametrize("family", ["lock", "raft", "../../etc", "nosuch"])
-def test_files_of_other_families_are_not_ingested(tmp_path: Path, family: str) -> None:
+def test_files_of_other_column_families_are_not_ingested(tmp_path: Path, family: str) -> None:
     command = ingest()
     message = encode(6, 6, command)
     parsed = raft_cmdpb_pb2.RaftCmdRequest.FromString(message.data)
@@ -133,7 +133,7 @@ def test_files_of_other_families_are_not_ingested(tmp_path: Path, family: str) -
     assert values(store) == {}
 
 
-def test_a_range_of_everything_is_deleted(tmp_path: Path) -> None:
+def test_unbounded_range_is_deleted(tmp_path: Path) -> None:
     everything: Command = {"epoch": (1, 1), "writes": [("range", "default", b"", b"", False)]}
     store = make_store(tmp_path / "s", [whole()], r1=[everything, put(b"a", b"1"), everything])
     db, families = open_kv(store / "db")
@@ -160,7 +160,7 @@ def hostile_logs() -> dict[str, dict[str, list[Command | bytes | None]]]:
 
 
 @pytest.mark.parametrize("kind", [*hostile_logs()])
-def test_a_hostile_log_is_told_in_one_line(tmp_path: Path, kind: str) -> None:
+def test_a_hostile_log_is_reported_in_one_line(tmp_path: Path, kind: str) -> None:
     two = [region(1, b"", b"m"), region(2, b"m", b"")]
     told = apply(make_store(tmp_path / "s", two, **hostile_logs()[kind]))[1].trouble
     assert told.startswith("[region ")
@@ -169,7 +169,7 @@ def test_a_hostile_log_is_told_in_one_line(tmp_path: Path, kind: str) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["garbage", "merges in a circle"])
-def test_a_hostile_log_does_not_end_the_command_otherwise(tmp_path: Path, kind: str) -> None:
+def test_hostile_log_does_not_crash_the_command(tmp_path: Path, kind: str) -> None:
     two = [region(1, b"", b"m"), region(2, b"m", b"")]
     store = make_store(tmp_path / "s", two, **hostile_logs()[kind])
     shown = bkctl("regions", "--raft", "--db", store, "--json")
@@ -205,7 +205,7 @@ def test_regions_that_claim_the_same_keys_are_not_backed_up_twice(tmp_path: Path
     assert "Traceback" not in shown.stderr
 
 
-def test_a_region_that_comes_again_is_told_of_once(tmp_path: Path) -> None:
+def test_recreated_region_is_reported_once(tmp_path: Path) -> None:
     source = region(1, b"", b"m")
     carried = [encode(6, 6, put(b"a", b"1")), encode(7, 6, admin("prepare", 6))]
     # Its own log has nothing to apply, as is seen before another region merges it.

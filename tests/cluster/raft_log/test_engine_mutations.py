@@ -1,4 +1,4 @@
-"""Damaged and hostile files: no crash, no hang, and nothing that is lost goes untold."""
+"""Tests that mutated Raft log files cause no crash, no hang and no unreported data loss."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ def check_hostile(folder: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_flipped_byte_is_told_or_without_effect_but_in_a_torn_end(
+def test_flipped_byte_is_reported_or_harmless_except_in_a_torn_tail(
     tmp_path: Path, seed: int
 ) -> None:
     told, without_effect, torn = check_flips(tmp_path / "log", seed)

@@ -1,4 +1,4 @@
-"""Raft logs of real TiKV stores that were killed, held against their kv stores and one another."""
+"""Checks the Raft logs of real, killed TiKV stores against their KV stores and one another."""
 
 from __future__ import annotations
 
@@ -99,7 +99,9 @@ def logs_of(stores: list[Path], folder: Path) -> Iterator[tuple[Path, RaftLog]]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_real_raft_log_fits_its_kv_store(unpacked: Unpacked, tmp_path: Path, name: str) -> None:
+def test_real_raft_log_is_consistent_with_its_kv_store(
+    unpacked: Unpacked, tmp_path: Path, name: str
+) -> None:
     checked = 0
     for store, log in logs_of(unpacked(name), tmp_path):
         states = read_kv(store, tmp_path)
@@ -111,7 +113,7 @@ def test_a_real_raft_log_fits_its_kv_store(unpacked: Unpacked, tmp_path: Path, n
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_real_raft_log_is_read_as_another_reader_reads_it(
+def test_real_raft_log_matches_the_reference_reader(
     unpacked: Unpacked, tmp_path: Path, name: str
 ) -> None:
     for store, log in logs_of(unpacked(name), tmp_path):
@@ -137,7 +139,7 @@ def test_committed_entries_are_the_same_on_all_replicas(unpacked: Unpacked, tmp_
     assert compared > 1000
 
 
-def test_of_a_real_log_only_what_is_wanted_is_kept(unpacked: Unpacked, tmp_path: Path) -> None:
+def test_only_needed_entries_of_a_real_log_are_kept(unpacked: Unpacked, tmp_path: Path) -> None:
     (store,) = unpacked("one")
     states = read_kv(store, tmp_path)
     keep = {region_id: state.applied_index for region_id, state in states.items()}
@@ -154,7 +156,7 @@ def test_of_a_real_log_only_what_is_wanted_is_kept(unpacked: Unpacked, tmp_path:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_a_real_file_held_before_it_was_recycled_is_no_damage(
+def test_stale_data_in_a_real_recycled_file_is_not_corruption(
     unpacked: Unpacked, tmp_path: Path, name: str
 ) -> None:
     recycled = tmp_path / "recycled"

@@ -1,4 +1,4 @@
-"""A raft log is read while its store goes on, and writes old files over."""
+"""Tests reading a Raft log while the store recycles and overwrites old files."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class During:
         return Reader(path)
 
 
-def test_a_file_recycled_before_it_is_read_has_the_log_pinned_anew(tmp_path: Path) -> None:
+def test_file_recycled_before_it_is_read_causes_a_new_snapshot(tmp_path: Path) -> None:
     make_log(tmp_path)
     rewrite = FileWriter(tmp_path, 1, "rewrite")
     with PinnedRaftEngine([tmp_path], copy_to=tmp_path) as pinned:
@@ -61,7 +61,7 @@ def test_a_file_recycled_before_it_is_read_has_the_log_pinned_anew(tmp_path: Pat
         assert indexes(log, 4, 50, 55) == [*range(50, 55)]
 
 
-def test_a_file_recycled_before_it_is_copied_has_the_log_pinned_anew(tmp_path: Path) -> None:
+def test_file_recycled_before_it_is_copied_causes_a_new_snapshot(tmp_path: Path) -> None:
     make_log(tmp_path)
     # The header is read, then all batches at once; what comes after that is copying.
     opening = During(1, 2, lambda: recycle(tmp_path, 1, 5))
@@ -72,7 +72,7 @@ def test_a_file_recycled_before_it_is_copied_has_the_log_pinned_anew(tmp_path: P
         assert indexes(log, 1, 20, 50) == [*range(20, 50)]
 
 
-def test_the_newest_file_recycled_before_it_is_read_is_not_taken_for_torn(tmp_path: Path) -> None:
+def test_recycled_newest_file_is_not_mistaken_for_a_torn_tail(tmp_path: Path) -> None:
     make_log(tmp_path)
     with PinnedRaftEngine([tmp_path], copy_to=tmp_path) as pinned:
         FileWriter(tmp_path, 5).add(add(Batch(), 1, 50, 5)).write()
@@ -90,7 +90,7 @@ def test_the_newest_file_recycled_before_it_is_read_is_not_taken_for_torn(tmp_pa
         assert log.last_index(4) == 64
 
 
-def test_a_store_that_recycles_faster_than_it_is_read_is_given_up(tmp_path: Path) -> None:
+def test_reading_fails_if_files_are_recycled_faster_than_they_are_read(tmp_path: Path) -> None:
     make_log(tmp_path)
     numbers = iter(range(5, 1000))
 
@@ -119,7 +119,7 @@ def test_a_copied_log_outlives_the_files(tmp_path: Path) -> None:
             assert indexes(log, region_id, 10, 50) == [*range(10, 50)]
 
 
-def test_only_what_is_wanted_is_copied(tmp_path: Path) -> None:
+def test_only_needed_batches_are_copied(tmp_path: Path) -> None:
     make_log(tmp_path)
     with PinnedRaftEngine([tmp_path], copy_to=tmp_path) as pinned:
         log = pinned.read({1: 46, 2: 49, 3: 100})
@@ -131,7 +131,7 @@ def test_only_what_is_wanted_is_copied(tmp_path: Path) -> None:
         assert log.term_of(3, 49) == 5
 
 
-def test_a_file_written_over_that_was_not_copied_is_told(tmp_path: Path) -> None:
+def test_overwritten_file_that_was_not_copied_is_reported(tmp_path: Path) -> None:
     make_log(tmp_path)
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})

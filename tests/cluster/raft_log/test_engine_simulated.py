@@ -1,4 +1,4 @@
-"""Random histories of a raft-engine, read by two readers and held against what it had in memory."""
+"""Compares bkctl's reader and the reference reader with a simulated Raft Engine's state."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def counting(region: Region) -> dict[int, bytes]:
 
 
 @pytest.mark.parametrize("seed", range(0, rounds(80, soak=300), ROUNDS))
-def test_random_histories_are_read_as_another_reader_reads_them(tmp_path: Path, seed: int) -> None:
+def test_random_histories_match_the_reference_reader(tmp_path: Path, seed: int) -> None:
     for number in range(seed, seed + ROUNDS):
         folder = tmp_path / str(number)
         simulator = simulate(folder, number)
@@ -97,7 +97,7 @@ def check_memory(simulator: Simulator, expected: State) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1000, rounds(1050, soak=1200), ROUNDS))
-def test_compacted_entries_are_read_where_they_are_to_be_kept(tmp_path: Path, seed: int) -> None:
+def test_compacted_entries_are_read_if_they_are_needed(tmp_path: Path, seed: int) -> None:
     kept_more = 0
     for number in range(seed, seed + ROUNDS):
         folder = tmp_path / str(number)

@@ -1,4 +1,4 @@
-"""Where a file of the log ends, and which of its ends are damage."""
+"""Tests finding the end of a Raft Engine file, and distinguishing a torn tail from corruption."""
 
 from __future__ import annotations
 
@@ -58,21 +58,21 @@ def test_a_header_alone_is_an_empty_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("alignment", [16, 512, 4096])
-def test_padding_to_an_alignment_is_passed_over(tmp_path: Path, alignment: int) -> None:
+def test_padding_to_an_alignment_is_skipped(tmp_path: Path, alignment: int) -> None:
     file = FileWriter(tmp_path, 1, alignment=alignment)
     for region_id in range(1, 9):
         file.add(make(region_id))
     assert regions(file.write(), newest=False) == [1, 2, 3, 4, 5, 6, 7, 8]
 
 
-def test_batches_need_not_be_where_the_alignment_says(tmp_path: Path) -> None:
+def test_unaligned_batches_are_read(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     file.content[HEADER_V1:HEADER_V2] = (16).to_bytes(8, "big")
     assert regions(file.write()) == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize("size", [1, 15, 16, 17, 5000])
-def test_space_set_aside_is_no_damage_in_the_newest_file(tmp_path: Path, size: int) -> None:
+def test_preallocated_space_in_the_newest_file_is_not_corruption(tmp_path: Path, size: int) -> None:
     path = file_of(tmp_path).write(bytes(size))
     assert regions(path) == [1, 2, 3, 4, 5]
     with pytest.raises(
@@ -81,7 +81,7 @@ def test_space_set_aside_is_no_damage_in_the_newest_file(tmp_path: Path, size: i
         regions(path, newest=False)
 
 
-def test_a_torn_end_is_the_end_wherever_it_is_cut(tmp_path: Path) -> None:
+def test_torn_tail_ends_the_log_at_any_truncation_point(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     end = len(file.content)
     path = file.write()
@@ -93,7 +93,7 @@ def test_a_torn_end_is_the_end_wherever_it_is_cut(tmp_path: Path) -> None:
                 regions(path, newest=False)
 
 
-def test_what_an_earlier_use_left_does_not_count(tmp_path: Path) -> None:
+def test_stale_data_in_a_recycled_file_is_ignored(tmp_path: Path) -> None:
     old = file_of(tmp_path, number=2, batches=40)
     for batches in range(1, 12):
         new = file_of(tmp_path, number=8, batches=batches)
@@ -101,7 +101,7 @@ def test_what_an_earlier_use_left_does_not_count(tmp_path: Path) -> None:
         assert regions(path) == list(range(1, batches + 1))
 
 
-def test_where_a_torn_end_begins_is_told(tmp_path: Path) -> None:
+def test_offset_of_a_torn_tail_is_reported(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     for left, torn_at in ((b"", None), (bytes(9), None), (b"x", len(file.content))):
         found = Walk(open_log(file.write(left)), is_newest=True)
@@ -111,7 +111,7 @@ def test_where_a_torn_end_begins_is_told(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_broken_batch_before_sound_ones_is_damage(tmp_path: Path, version: int) -> None:
+def test_invalid_batch_before_valid_ones_is_corruption(tmp_path: Path, version: int) -> None:
     file = file_of(tmp_path, version=version)
     content = bytes(file.content)
     for place in range(file.places[0], file.places[-1]):
@@ -128,7 +128,7 @@ def test_a_broken_batch_before_sound_ones_is_damage(tmp_path: Path, version: int
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_damaged_header_never_hides_batches(tmp_path: Path, version: int) -> None:
+def test_a_corrupt_header_never_hides_batches(tmp_path: Path, version: int) -> None:
     file = file_of(tmp_path, version=version)
     content = bytes(file.content)
     for place in range(file.places[0]):
@@ -159,7 +159,7 @@ def test_a_new_file_without_its_header_is_empty(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("left", [b"x", bytes(100) + b"x"])
-def test_anything_else_for_a_header_is_damage(tmp_path: Path, left: bytes) -> None:
+def test_invalid_file_header_is_corruption(tmp_path: Path, left: bytes) -> None:
     path = tmp_path / "0000000000000004.raftlog"
     path.write_bytes(left)
     with pytest.raises(CorruptionError, match=r"offset 0: the file does not start"):
@@ -167,7 +167,7 @@ def test_anything_else_for_a_header_is_damage(tmp_path: Path, left: bytes) -> No
     assert regions(path, point_in_time=True) == []
 
 
-def test_a_sound_batch_that_makes_no_sense_is_damage(tmp_path: Path) -> None:
+def test_malformed_batch_with_valid_checksums_is_corruption(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     batch = Batch()
     batch.items.append(b"\x05\x07\x00")
@@ -190,7 +190,7 @@ def small_windows(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("size", [16, 17, 40, 64, 100, 129])
-def test_batches_across_windows_and_larger_ones_are_read(
+def test_batches_that_span_or_exceed_the_read_buffer_are_read(
     tmp_path: Path, small_windows: Callable[[int], None], size: int
 ) -> None:
     small_windows(size)
@@ -220,7 +220,7 @@ def batches_of_all_sizes() -> list[Batch]:
 @pytest.mark.parametrize("number", range(6))
 @pytest.mark.parametrize("signature", [0, 3])
 @pytest.mark.parametrize("compress", [False, True])
-def test_a_sound_batch_of_any_kind_is_found(
+def test_a_valid_batch_of_any_kind_is_found(
     tmp_path: Path, number: int, signature: int, compress: bool
 ) -> None:
     sound = batches_of_all_sizes()[number].encode(signature, compress=compress)
@@ -231,7 +231,7 @@ def test_a_sound_batch_of_any_kind_is_found(
     assert search.find_batch(open_log(path), len(file.content)) == place
 
 
-def test_a_sound_batch_is_found_anywhere_behind_a_broken_one(
+def test_valid_batch_is_found_at_any_offset_after_an_invalid_one(
     tmp_path: Path, small_windows: Callable[[int], None]
 ) -> None:
     small_windows(64)
@@ -259,7 +259,7 @@ def one_value(size: int) -> bytes:
     return b"\x01\x05\x03\x01\x01R" + number
 
 
-def test_endless_seeming_batches_end_the_search(
+def test_search_stops_after_too_many_batch_candidates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each costs a checksum of all that follows."""
@@ -283,7 +283,7 @@ def test_endless_seeming_batches_end_the_search(
         "01 05 03 01 01 52 ffffff7f",  # a value of more than there is
     ],
 )
-def test_what_only_has_seeming_headers_is_left_of_an_earlier_use(
+def test_data_with_only_plausible_headers_is_treated_as_stale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, items: str
 ) -> None:
     monkeypatch.setattr(search, "_SPARE_WORK", 0)
@@ -293,7 +293,7 @@ def test_what_only_has_seeming_headers_is_left_of_an_earlier_use(
     assert regions(path) == [1, 2, 3, 4, 5]
 
 
-def test_a_file_that_grows_is_read_up_to_where_it_was(tmp_path: Path) -> None:
+def test_growing_file_is_read_up_to_its_size_at_opening(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     path = file.write(bytes(5000))
     log = open_log(path)
@@ -307,7 +307,7 @@ def test_a_file_that_grows_is_read_up_to_where_it_was(tmp_path: Path) -> None:
     assert found.torn_at is None
 
 
-def test_a_batch_that_was_being_written_is_read_once_it_is_whole(tmp_path: Path) -> None:
+def test_batch_being_written_is_read_once_it_is_complete(tmp_path: Path) -> None:
     """The reader saw half of it, and then one behind it: it is whole by then."""
     file = file_of(tmp_path)
     half = len(file.content) - 20
@@ -328,7 +328,7 @@ def test_a_batch_that_was_being_written_is_read_once_it_is_whole(tmp_path: Path)
     assert [batch.items[0].region_id for batch in Walk(log, is_newest=True)] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_file_that_is_closed_meanwhile_is_read_to_its_end(tmp_path: Path) -> None:
+def test_file_that_the_store_closes_during_the_scan_is_read_to_its_end(tmp_path: Path) -> None:
     path = file_of(tmp_path).write(bytes(5000))
     log = open_log(path)
     os.truncate(path, path.stat().st_size - 5000)

@@ -1,4 +1,4 @@
-"""Which raft log of a data directory counts, and how it is pinned."""
+"""Tests locating the Raft log in a data directory, and taking its snapshot."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_rocksdb_is_found(tmp_path: Path) -> None:
     assert find_raft_log(tmp_path) == place
 
 
-def test_directories_that_the_settings_name_are_looked_for_where_the_store_is_now(
+def test_configured_directories_follow_a_moved_data_directory(
     tmp_path: Path,
 ) -> None:
     place = engine(tmp_path / "logs" / "engine")
@@ -63,7 +63,7 @@ def test_directories_that_the_settings_name_are_looked_for_where_the_store_is_no
     assert find_raft_log(tmp_path) == place
 
 
-def test_directories_outside_of_the_data_directory_are_taken_as_they_are_named(
+def test_configured_directories_outside_the_data_directory_are_unchanged(
     tmp_path: Path,
 ) -> None:
     store, other = tmp_path / "store", tmp_path / "other"
@@ -87,7 +87,7 @@ def test_settings_for_the_rocksdb(tmp_path: Path) -> None:
     assert find_raft_log(tmp_path) == RocksPlace(place.path, tmp_path / "wal")
 
 
-def test_two_logs_are_told(tmp_path: Path) -> None:
+def test_two_logs_are_reported(tmp_path: Path) -> None:
     engine(tmp_path / "raft-engine")
     rocks(tmp_path / "raft")
     with pytest.raises(SourceError, match="two Raft logs"):
@@ -95,7 +95,7 @@ def test_two_logs_are_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["raft", "raft-engine"])
-def test_of_two_logs_the_one_that_is_being_copied_counts(tmp_path: Path, name: str) -> None:
+def test_migration_source_is_used_if_there_are_two_logs(tmp_path: Path, name: str) -> None:
     engine(tmp_path / "raft-engine")
     rocks(tmp_path / "raft")
     settings(tmp_path)
@@ -108,7 +108,7 @@ def test_of_two_logs_the_one_that_is_being_copied_counts(tmp_path: Path, name: s
 
 
 @pytest.mark.parametrize("content", [b"[storage", b"\xff\xfe", b"raft-engine = 3\nstorage = []"])
-def test_settings_that_cannot_be_read_are_told(tmp_path: Path, content: bytes) -> None:
+def test_settings_that_cannot_be_read_are_reported(tmp_path: Path, content: bytes) -> None:
     place = engine(tmp_path / "raft-engine")
     (tmp_path / "last_tikv.toml").write_bytes(content)
     if content.startswith(b"raft"):
@@ -119,7 +119,7 @@ def test_settings_that_cannot_be_read_are_told(tmp_path: Path, content: bytes) -
 
 
 @pytest.mark.parametrize("is_live", [False, True])
-def test_either_kind_is_pinned_and_read(tmp_path: Path, is_live: bool) -> None:
+def test_both_log_formats_are_snapshotted_and_read(tmp_path: Path, is_live: bool) -> None:
     stores = tmp_path / "engine", tmp_path / "rocks"
     (stores[0] / "raft-engine").mkdir(parents=True)
     make_log(stores[0] / "raft-engine")

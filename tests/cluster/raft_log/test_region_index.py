@@ -1,4 +1,4 @@
-"""What the log holds of a region, change by change."""
+"""Tests how each operation changes the index of a Region's Raft log entries."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def held(made: RegionTable) -> dict[int, int]:
 ALL = {10 + i: 1 + i // 2 for i in range(10)}
 
 
-def test_a_place_is_a_file_and_an_offset() -> None:
+def test_batch_location_packs_a_file_and_an_offset() -> None:
     assert split_place(pack_place(119, (1 << 40) - 1)) == (119, (1 << 40) - 1)
 
 
-def test_entries_that_follow_are_added() -> None:
+def test_consecutive_entries_are_appended() -> None:
     made = table()
     assert held(made) == ALL
     assert (made.first, made.end) == (10, 20)
@@ -41,7 +41,7 @@ def test_entries_that_follow_are_added() -> None:
     assert [*made.runs(13, 13)] == []
 
 
-def test_items_of_one_batch_make_one_run() -> None:
+def test_entries_of_one_batch_share_one_index_record() -> None:
     made = table()
     made.append(20, 3, 5, hole_ok=False)
     made.append(22, 1, 5, hole_ok=False)
@@ -50,7 +50,7 @@ def test_items_of_one_batch_make_one_run() -> None:
 
 
 @pytest.mark.parametrize("first", range(10, 21))
-def test_entries_replace_those_from_their_first_on(first: int) -> None:
+def test_new_entries_replace_old_ones_from_their_first_index(first: int) -> None:
     made = table()
     made.append(first, 1, 9, hole_ok=False)
     assert held(made) == {i: at for i, at in ALL.items() if i < first} | {first: 9}
@@ -62,7 +62,7 @@ def test_entries_before_all_others_replace_all() -> None:
     assert held(made) == {4: 9, 5: 9}
 
 
-def test_a_hole_is_an_error_or_drops_what_is_before_it() -> None:
+def test_gap_is_an_error_or_drops_the_earlier_entries() -> None:
     made = table()
     with pytest.raises(HoleError, match="Region 7 continue at 21, but the previous entry is 19"):
         made.append(21, 1, 9, hole_ok=False)
@@ -72,7 +72,7 @@ def test_a_hole_is_an_error_or_drops_what_is_before_it() -> None:
 
 
 @pytest.mark.parametrize("index", range(5, 25))
-def test_compacted_entries_go(index: int) -> None:
+def test_compacted_entries_are_dropped(index: int) -> None:
     made = table()
     made.compact(index)
     assert held(made) == {i: at for i, at in ALL.items() if i >= index}
@@ -82,7 +82,7 @@ def test_compacted_entries_go(index: int) -> None:
         assert held(made) == {50: 9}
 
 
-def test_many_compactions_leave_little_behind() -> None:
+def test_many_compactions_leave_a_small_index() -> None:
     made = RegionTable(7)
     for index in range(10_000):
         made.append(index, 1, index, hole_ok=False)
@@ -94,7 +94,7 @@ def test_many_compactions_leave_little_behind() -> None:
 
 
 @pytest.mark.parametrize("index", [14, 19, 20])
-def test_compacted_entries_that_are_to_be_kept_stay(index: int) -> None:
+def test_needed_entries_survive_compaction(index: int) -> None:
     made = table(keep=13)
     made.compact(index)
     assert held(made) == {i: at for i, at in ALL.items() if i >= 13}
@@ -102,13 +102,13 @@ def test_compacted_entries_that_are_to_be_kept_stay(index: int) -> None:
     assert held(made) == {i: at for i, at in ALL.items() if i >= 13} | {20: 9}
 
 
-def test_what_was_rewritten_is_compacted_though_it_is_to_be_kept() -> None:
+def test_rewritten_entries_are_compacted_even_if_needed() -> None:
     made = table(keep=13)
     made.compact(16, all_of_them=True)
     assert held(made) == {i: at for i, at in ALL.items() if i >= 16}
 
 
-def test_what_is_compacted_away_beyond_the_end_is_no_part_of_the_log_any_more() -> None:
+def test_compaction_beyond_the_last_entry_empties_the_log() -> None:
     """A snapshot came: what is before it does not lead up to what is behind."""
     made = table(keep=13)
     made.compact(30)
@@ -119,14 +119,14 @@ def test_what_is_compacted_away_beyond_the_end_is_no_part_of_the_log_any_more() 
     assert held(made) == {30: 9}
 
 
-def test_entries_before_those_to_be_kept_go_at_once_but_for_the_newest_batch() -> None:
+def test_unneeded_entries_are_dropped_except_in_the_newest_batch() -> None:
     assert held(table(keep=100)) == {18: 5, 19: 5}
     assert held(table(keep=18)) == {18: 5, 19: 5}
     assert held(table(keep=17)) == {17: 4, 18: 5, 19: 5}
     assert held(table(keep=1)) == ALL
 
 
-def test_a_hole_is_seen_though_nothing_was_kept_before_it() -> None:
+def test_gap_is_detected_even_if_no_earlier_entry_was_kept() -> None:
     made = table(keep=100)
     with pytest.raises(HoleError):
         made.append(21, 1, 9, hole_ok=False)
@@ -147,7 +147,7 @@ def test_values_are_put_and_deleted() -> None:
     assert made.is_empty()
 
 
-def test_the_append_queue_lies_over_the_rewrite_queue() -> None:
+def test_append_queue_overrides_the_rewrite_queue() -> None:
     made = table()
     made.put(b"R", b"old")
     made.put(b"a", b"old")
@@ -164,7 +164,7 @@ def test_the_append_queue_lies_over_the_rewrite_queue() -> None:
 
 
 @pytest.mark.parametrize("first", [3, 25])
-def test_what_does_not_meet_the_append_queue_goes(first: int) -> None:
+def test_rewritten_entries_not_adjacent_to_the_append_queue_are_dropped(first: int) -> None:
     made, newer = table(), RegionTable(7)
     newer.append(first, 2, 9, hole_ok=False)
     made.overlay(newer)

@@ -1,4 +1,4 @@
-"""A raft log in a RocksDB of its own answers as one in raft-engine does."""
+"""Tests that a Raft log in RocksDB is read like one in Raft Engine."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def check(log: RaftLog, first: int) -> None:
     assert log.store_value(StoreKey.RECOVER_STATE) is None
 
 
-def test_a_log_answers(tmp_path: Path) -> None:
+def test_log_returns_its_regions_states_and_entries(tmp_path: Path) -> None:
     path = write(tmp_path / "raft", records(), [])
     with PinnedRaftRocks(locate(path), tmp_path) as pinned:
         log = pinned.read({})
@@ -108,7 +108,7 @@ sys.stdin.read()
 
 
 @pytest.mark.thorough
-def test_entries_in_the_write_ahead_log_of_a_killed_store_count(tmp_path: Path) -> None:
+def test_entries_in_the_wal_of_a_killed_store_are_read(tmp_path: Path) -> None:
     path = tmp_path / "raft"
     root = str(Path(__file__).resolve().parents[3])
     code = WRITER.format(root=root, path=str(path))
@@ -122,7 +122,7 @@ def test_entries_in_the_write_ahead_log_of_a_killed_store_count(tmp_path: Path) 
         check(pinned.read({}), 10)
 
 
-def test_entries_behind_the_last_index_do_not_count(tmp_path: Path) -> None:
+def test_entries_after_the_last_index_are_ignored(tmp_path: Path) -> None:
     path = write(tmp_path / "raft", records() | {state_key(3): state(30)}, [])
     with PinnedRaftRocks(locate(path), tmp_path) as pinned:
         log = pinned.read({})
@@ -130,7 +130,7 @@ def test_entries_behind_the_last_index_do_not_count(tmp_path: Path) -> None:
         assert log.term_of(3, 31) is None
 
 
-def test_a_missing_entry_is_told(tmp_path: Path) -> None:
+def test_a_missing_entry_is_reported(tmp_path: Path) -> None:
     path = write(tmp_path / "raft", records(), [entry_key(700, 30)])
     with PinnedRaftRocks(locate(path), tmp_path) as pinned:
         found = pinned.read({}).entries(700, 25, 40)
@@ -151,7 +151,9 @@ def test_a_missing_entry_is_told(tmp_path: Path) -> None:
         (b"\x01\x02\x01", b"", "has a malformed key 010201"),
     ],
 )
-def test_damaged_records_are_told(tmp_path: Path, key: bytes, value: bytes, message: str) -> None:
+def test_corrupt_records_are_reported(
+    tmp_path: Path, key: bytes, value: bytes, message: str
+) -> None:
     path = write(tmp_path / "raft", records() | {key: value}, [])
     with PinnedRaftRocks(locate(path), tmp_path) as pinned:
         log = pinned.read({})
@@ -159,7 +161,7 @@ def test_damaged_records_are_told(tmp_path: Path, key: bytes, value: bytes, mess
             (log.region_ids(), [*log.entries(3, 10, 50)])
 
 
-def test_a_damaged_block_is_told(tmp_path: Path) -> None:
+def test_a_corrupt_block_is_reported(tmp_path: Path) -> None:
     path = write(tmp_path / "raft", records(), [])
     (table,) = path.glob("*.sst")
     content = bytearray(table.read_bytes())

@@ -1,4 +1,4 @@
-"""Writes raft-engine's files from their format, by other code than reads them."""
+"""Writes Raft Engine files for tests, independently of bkctl's reader."""
 
 from __future__ import annotations
 

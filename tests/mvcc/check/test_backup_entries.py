@@ -1,4 +1,4 @@
-"""Checking records by columns gives what checking them one by one does, in any batches."""
+"""Tests that checking backup records in batches gives the same result as checking them singly."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def outcome(checker: EntryChecker, records: Sequence[Record], size: int) -> tupl
 
 
 @given(st.lists(entries, min_size=1, max_size=40), st.integers(1, 40))
-def test_batches_of_any_size_come_to_the_same(records: list[Record], size: int) -> None:
+def test_write_check_does_not_depend_on_batch_size(records: list[Record], size: int) -> None:
     records = sorted(dict(records).items())
     one_by_one = WriteChecker(BOUNDS)
     batched = WriteChecker(BOUNDS)
@@ -61,7 +61,9 @@ def test_batches_of_any_size_come_to_the_same(records: list[Record], size: int) 
 
 
 @given(st.dictionaries(raw_keys, st.binary(max_size=4), min_size=1), st.integers(1, 20))
-def test_so_do_values_and_raw_pairs(pairs: dict[bytes, bytes], size: int) -> None:
+def test_default_cf_and_rawkv_checks_do_not_depend_on_batch_size(
+    pairs: dict[bytes, bytes], size: int
+) -> None:
     values = sorted((versioned_key(key, 20), value) for key, value in pairs.items())
     default = DefaultChecker(BOUNDS), DefaultChecker(BOUNDS)
     assert outcome(default[0], values, size) == outcome(default[1], values, 1)
@@ -70,7 +72,7 @@ def test_so_do_values_and_raw_pairs(pairs: dict[bytes, bytes], size: int) -> Non
     assert outcome(RawChecker(bounds), raw, size) == outcome(RawChecker(bounds), raw, 1)
 
 
-def test_references_of_both_families_agree_exactly_where_they_fit() -> None:
+def test_write_and_default_cf_references_agree_only_for_equal_keys() -> None:
     writes = [entry(b"k%d" % i, 50, b"P", 20 + i, None if i % 2 else b"v") for i in range(9)]
     values = [(versioned_key(b"k%d" % i, 20 + i), b"long") for i in range(9) if i % 2]
     write, default = WriteChecker(BOUNDS), DefaultChecker(BOUNDS)
@@ -85,7 +87,10 @@ def test_references_of_both_families_agree_exactly_where_they_fit() -> None:
 def test_a_value_from_after_the_backup_is_refused() -> None:
     checker = DefaultChecker(BOUNDS)
     [problem] = checker.check([versioned_key(b"k", 101)], [b"v"])
-    assert problem.what == "the record of key 6B has start_ts 101, after the backup timestamp 100"
+    assert problem.what == (
+        "the record of key 6B is invalid: the default CF record has start_ts 101, after the "
+        "backup timestamp 100"
+    )
 
 
 def test_records_that_cannot_be_read_refer_to_nothing() -> None:

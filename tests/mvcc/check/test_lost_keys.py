@@ -1,4 +1,4 @@
-"""Which user keys are given up for stored keys, held against all keys there are."""
+"""Tests which user keys count as lost when a range of stored keys is lost."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_no_key_with_a_record_in_between_is_missed() -> None:
                 assert not end or key < end
 
 
-def test_what_is_no_user_data_costs_none() -> None:
+def test_losing_non_user_data_affects_no_user_keys() -> None:
     assert raw_keys_between(b"\x01\x01", b"\x01\x03", has_plain_keys=False) is None
     assert raw_keys_between(b"\x01\x01", b"zab", has_plain_keys=True) == (b"", b"ab")
     assert raw_keys_between(b"\x01\x01", b"{", has_plain_keys=True) == (b"", b"")

@@ -1,4 +1,4 @@
-"""Which keys lost their values in a store of which blob files are missing and damaged."""
+"""Tests finding the keys whose values are in missing or corrupt blob files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Accounting by columns equals accounting record by record."""
+"""Tests that batch counts and checksums equal those computed record by record."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def plain_crc64(data: bytes) -> int:
     return crc ^ ((1 << 64) - 1)
 
 
-def test_the_check_value() -> None:
+def test_crc64_matches_the_standard_check_value() -> None:
     assert crc64(b"123456789") == plain_crc64(b"123456789") == CHECK
 
 
 @pytest.mark.parametrize("most", [0, 3, 9, 300, 2000, 40_000])
 @pytest.mark.parametrize("count", [1, 2, 301])
-def test_the_xor_of_checksums_without_a_checksum_each(most, count):
+def test_batch_checksum_equals_the_xor_of_record_checksums(most, count):
     """Messages shorter than the register, of every step of lengths, and too long for all that."""
     random = Random(most + count)
     heads = [random.randbytes(random.randint(0, min(most, 24))) for _ in range(count)]
@@ -46,7 +46,7 @@ def test_the_xor_of_checksums_without_a_checksum_each(most, count):
     assert xored_crcs(words, ByteStrings.of(heads).lengths, ByteStrings.of(tails)) == expected
 
 
-def test_one_long_key_does_not_make_all_as_long():
+def test_one_long_key_does_not_pad_all_keys_to_its_length():
     keys = [encode(b"k%d" % number) for number in range(5000)] + [encode(bytes(20_000))]
     columns, singly = Accounting(), Accounting()
     tracemalloc.start()
@@ -61,7 +61,9 @@ def test_one_long_key_does_not_make_all_as_long():
 
 
 @given(st.integers(0, 20), st.integers(0, 30), st.integers(1, 20), st.randoms())
-def test_rows_count_as_their_records_do(key_size: int, value_size: int, count: int, random) -> None:  # type: ignore[no-untyped-def]
+def test_batch_totals_equal_per_record_totals(
+    key_size: int, value_size: int, count: int, random
+) -> None:  # type: ignore[no-untyped-def]
     keys = [encode(random.randbytes(key_size)) for _ in range(count)]
     values = [random.randbytes(value_size) for _ in range(count)]
     rows, singly = Accounting(), Accounting()
@@ -89,7 +91,7 @@ def test_raw_records_count_without_their_prefix(records: list[tuple[bytes, bytes
 
 
 @pytest.mark.parametrize("at", [8, 17, 16])
-def test_a_damaged_marker_or_padding_is_corruption(at: int) -> None:
+def test_a_corrupt_marker_or_padding_is_corruption(at: int) -> None:
     keys = [bytearray(encode(b"k%08d" % i)) for i in range(10)]
     keys[3][at] ^= 0x15 if at != 16 else 0xFF
     with pytest.raises(CorruptionError):
@@ -103,7 +105,7 @@ entries = st.tuples(
 
 
 @given(st.lists(entries, max_size=60))
-def test_entries_of_any_lengths_count_as_one_by_one(records: list[tuple[bytes, bytes]]) -> None:
+def test_entries_of_any_length_match_per_record_totals(records: list[tuple[bytes, bytes]]) -> None:
     columns, singly = Accounting(), Accounting()
     keys = [encode(key) for key, _ in records]
     columns.add_entries(ByteStrings.of(keys), ByteStrings.of([value for _, value in records]))

@@ -1,4 +1,4 @@
-"""The sum of keys: the same for the same set, however it is counted, and for no other."""
+"""Tests that the key digest depends on the set of keys, and on nothing else."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def added(*digests: bytes) -> bytes:
 
 
 @given(key_sets, st.randoms(use_true_random=False), st.data())
-def test_neither_order_nor_batches_count(
+def test_digest_does_not_depend_on_order_or_batching(
     keys: set[bytes], rng: random.Random, data: st.DataObject
 ) -> None:
     ordered = sorted(keys)
@@ -47,7 +47,7 @@ def test_neither_order_nor_batches_count(
 
 
 @given(key_sets, st.data())
-def test_the_sums_of_parts_add_up(keys: set[bytes], data: st.DataObject) -> None:
+def test_digests_of_disjoint_sets_add_up(keys: set[bytes], data: st.DataObject) -> None:
     ordered = sorted(keys)
     cut = data.draw(st.integers(0, len(ordered)))
     parts = (sum_of(ordered[:cut]), sum_of(ordered[cut:]))
@@ -55,7 +55,7 @@ def test_the_sums_of_parts_add_up(keys: set[bytes], data: st.DataObject) -> None
 
 
 @given(key_sets.filter(bool), st.data())
-def test_one_other_byte_of_one_key_changes_it(keys: set[bytes], data: st.DataObject) -> None:
+def test_changing_one_key_byte_changes_the_digest(keys: set[bytes], data: st.DataObject) -> None:
     ordered = sorted(keys)
     at = data.draw(st.integers(0, len(ordered) - 1))
     changed = bytearray(ordered[at])
@@ -68,19 +68,19 @@ def test_one_other_byte_of_one_key_changes_it(keys: set[bytes], data: st.DataObj
     assert sum_of([*ordered[:at], *ordered[at + 1 :]]) != sum_of(ordered)
 
 
-def test_timestamps_exchanged_between_keys_change_it() -> None:
+def test_swapping_timestamps_between_keys_changes_the_digest() -> None:
     """Each of both is there as before, only not with the same key."""
     before = [versioned_key(b"a", 5), versioned_key(b"b", 9)]
     after = [versioned_key(b"a", 9), versioned_key(b"b", 5)]
     assert sum_of(before) != sum_of(after)
 
 
-def test_zeros_behind_a_key_count() -> None:
+def test_trailing_zeros_in_a_key_change_the_digest() -> None:
     keys = [b"k" * 9, b"k" * 9 + b"\0", b"k" * 9 + b"\0" * 7, b""]
     assert len({sum_of([key]) for key in keys}) == len(keys)
 
 
-def test_a_secret_gives_other_sums() -> None:
+def test_secret_changes_the_digest() -> None:
     keys = [versioned_key(b"a", 5)]
     assert len({sum_of(keys, secret=secret) for secret in (b"", b"1" * 32, b"2" * 64)}) == 3
 
@@ -93,7 +93,7 @@ def test_a_secret_gives_other_sums() -> None:
         ([b"k" * size for size in range(20)], "ba877b1a7b8e513a076d797fdd64d91a"),
     ],
 )
-def test_sums_are_those_that_reports_have_however_keys_were_read(keys, stored):
+def test_digests_match_stored_reports_however_keys_were_read(keys, stored):
     total = KeySum()
     total.add(decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"") for key in keys], 4)])).keys)
     assert total.digest().hex() == sum_of(keys).hex() == stored

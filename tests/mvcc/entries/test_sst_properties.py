@@ -1,4 +1,4 @@
-"""Notes on a file's records, taken in pieces of any size, against a look at one after the other."""
+"""Tests SST table properties, computed in batches of any size, against a per-record computation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _records(draw: random.Random) -> list[tuple[bytes, int, bytes]]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_notes_do_not_depend_on_the_pieces(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_properties_do_not_depend_on_batching(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = random.Random(seed)
     monkeypatch.setattr(table_notes, "_SIZE_STEP", 500)
     monkeypatch.setattr(table_notes, "_RECORDS_STEP", 9)

@@ -1,4 +1,4 @@
-"""Entries are cut where the prefix of a table's part changes, whatever keys there are."""
+"""Tests that backup entries are split at table and index boundaries, for arbitrary keys."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def random_key(rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_each_piece_is_of_one_part(seed: int) -> None:
+def test_each_group_belongs_to_one_table_or_index(seed: int) -> None:
     rng = random.Random(seed)
     raw_keys = sorted({random_key(rng) for _ in range(rng.randint(1, 60))})
     keys = [b"z" + eb(key) + struct.pack(">Q", 5) for key in raw_keys]

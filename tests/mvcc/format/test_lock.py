@@ -23,7 +23,7 @@ def u64(number: int) -> bytes:
     return number.to_bytes(8, "big")
 
 
-def test_all_fields_are_read_or_passed_over() -> None:
+def test_all_fields_are_read_or_skipped() -> None:
     rest = (
         b"v\x03abc"
         + b"f" + u64(7)
@@ -63,7 +63,7 @@ def test_which_locks_block_a_snapshot(value: bytes, end_ts: int, blocked: bool) 
 @pytest.mark.parametrize(
     "value", [b"", b"X", b"P", b"P\x03a", lock()[:-1], lock(rest=b"v\x05a"), lock(rest=b"c\0")]
 )
-def test_cut_locks_are_corruption(value: bytes) -> None:
+def test_truncated_locks_are_corruption(value: bytes) -> None:
     with pytest.raises(CorruptionError):
         parse_lock(value)
 

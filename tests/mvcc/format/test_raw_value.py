@@ -21,7 +21,7 @@ EXPIRY = (1_700_000_000).to_bytes(8, "big")
         (b"\x02", API_V2, RawValue(b"", is_deleted=True)),
     ],
 )
-def test_a_value_is_taken_apart(stored: bytes, api_version: int, found: RawValue) -> None:
+def test_value_is_parsed_into_its_fields(stored: bytes, api_version: int, found: RawValue) -> None:
     assert parse_raw_value(stored, api_version) == found
 
 
@@ -29,12 +29,12 @@ def test_a_value_is_taken_apart(stored: bytes, api_version: int, found: RawValue
     ("stored", "api_version"),
     [(bytes(7), API_V1TTL), (b"", API_V2), (b"\x04", API_V2), (bytes(7) + b"\x01", API_V2)],
 )
-def test_a_value_of_another_version_is_damage(stored: bytes, api_version: int) -> None:
+def test_value_of_another_api_version_is_corruption(stored: bytes, api_version: int) -> None:
     with pytest.raises(CorruptionError, match="does not end with the expiry or flags that API V"):
         parse_raw_value(stored, api_version)
 
 
-def test_a_time_to_live_is_over_in_its_last_second() -> None:
+def test_value_is_expired_in_the_second_of_its_expiry() -> None:
     assert RawValue(b"", 10).has_expired(10)
     assert not RawValue(b"", 10).has_expired(9)
     assert not RawValue(b"").has_expired(10)

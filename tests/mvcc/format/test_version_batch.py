@@ -1,4 +1,4 @@
-"""Write records read by columns are what they are one by one, down to the first damaged one."""
+"""Tests that the batch parser of write records matches the single-record parser, errors too."""
 
 from __future__ import annotations
 
@@ -87,28 +87,28 @@ def assert_reads_alike(values: list[bytes]) -> None:
 
 
 @given(st.lists(sound, min_size=1, max_size=20))
-def test_records_with_any_fields_are_read_alike(values: list[bytes]) -> None:
+def test_batch_parser_matches_the_record_parser_for_any_fields(values: list[bytes]) -> None:
     assert_reads_alike(values)
 
 
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.lists(sound | cut | changed | garbage, min_size=1, max_size=12))
-def test_damaged_records_are_found_alike(values: list[bytes]) -> None:
+def test_batch_parser_finds_the_same_corrupt_records(values: list[bytes]) -> None:
     assert_reads_alike(values)
 
 
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(sound)
-def test_a_record_cut_anywhere_is_read_alike(record: bytes) -> None:
+def test_batch_parser_matches_the_record_parser_for_truncated_records(record: bytes) -> None:
     for end in {*range(min(len(record), 40)), *range(max(0, len(record) - 40), len(record))}:
         assert_reads_alike([record[:end]])
         assert_reads_alike([record[:end], record])
 
 
 @given(st.lists(st.tuples(st.binary(max_size=20), timestamps), min_size=1, max_size=20))
-def test_keys_give_their_timestamps_and_where_a_new_one_begins(
+def test_keys_yield_timestamps_and_user_key_boundaries(
     versions: list[tuple[bytes, int]],
 ) -> None:
     versions.sort(key=lambda version: (encode(version[0]), -version[1]))

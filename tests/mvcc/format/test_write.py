@@ -1,4 +1,4 @@
-"""Write records, by the published vectors."""
+"""Tests parsing of write records against published test vectors."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_fence_hides_a_version_from_readers_at_or_after_it(
     assert parse_write(b"P\x01RF" + fence.to_bytes(8, "big")).collected_at(end_ts) is gone
 
 
-def test_newer_fields_are_passed_over() -> None:
+def test_newer_fields_are_skipped() -> None:
     value = b"L\x07l" + bytes(7) + b"\x05" + b"\x03" + b"S\x02" + b"\x99unknown"
     record = parse_write(value)
     assert (record.write_type, record.start_ts) == (LOCK, 7)
@@ -63,7 +63,7 @@ def test_newer_fields_are_passed_over() -> None:
         b"P\x01S",
     ],
 )
-def test_cut_records_are_corruption(value: bytes) -> None:
+def test_truncated_records_are_corruption(value: bytes) -> None:
     with pytest.raises(CorruptionError):
         parse_write(value)
 
@@ -77,7 +77,7 @@ def test_any_bytes_parse_or_are_corruption(value: bytes) -> None:
 
 
 @given(st.sampled_from(b"PD"), st.integers(0, 2**64 - 1), st.binary(max_size=255))
-def test_what_is_written_is_read(kind: int, start_ts: int, short: bytes) -> None:
+def test_encoded_records_round_trip(kind: int, start_ts: int, short: bytes) -> None:
     record = parse_write(
         bytes([kind]) + encode_uvarint(start_ts) + b"v" + bytes([len(short)]) + short
     )

@@ -1,4 +1,4 @@
-"""What differs between a store and a chain, held against two dictionaries of versions."""
+"""Tests finding the differences between a store and a backup chain, against a dictionary model."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ cuts = st.lists(st.integers(0, 40), max_size=8)
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(stores, chains, st.booleans(), cuts, cuts)
-def test_what_differs_is_given_and_nothing_else(
+def test_exactly_the_differing_records_are_returned(
     store: dict[bytes, tuple[int, bool]],
     chain: dict[bytes, Versions],
     is_as_chain: bool,
@@ -130,7 +130,7 @@ def test_a_gap_of_thousands_of_keys_is_deleted_key_by_key() -> None:
     assert found == gone
 
 
-def test_raw_pairs_go_with_deletes_of_their_own() -> None:
+def test_rawkv_changes_use_rawkv_delete_records() -> None:
     def pairs(*versions: tuple[bytes, int, bool]) -> Batches:
         return Batches([(versioned_key(k, ts), raw_record(ts, put)) for k, ts, put in versions], [])
 
@@ -144,7 +144,7 @@ def test_raw_pairs_go_with_deletes_of_their_own() -> None:
     ]
 
 
-def test_only_puts_that_are_shown_are_counted() -> None:
+def test_only_visible_puts_are_counted() -> None:
     shown = [
         (versioned_key(b"a", 5), record(5, True)),
         (versioned_key(b"b", 110), record(110, False)),
@@ -157,7 +157,7 @@ def test_only_puts_that_are_shown_are_counted() -> None:
     assert total.digest() == puts.digest()
 
 
-def test_a_chain_that_cannot_be_read_is_no_base() -> None:
+def test_unreadable_chain_is_rejected_as_a_base() -> None:
     class Damaged:
         def take(self) -> None:
             raise CorruptionError("a block is damaged")
@@ -167,7 +167,7 @@ def test_a_chain_that_cannot_be_read_is_no_base() -> None:
         scan.take()
 
 
-def test_keys_with_one_number_are_not_taken_for_each_other(monkeypatch):
+def test_keys_with_equal_hashes_are_distinguished(monkeypatch):
     monkeypatch.setattr(KeySum, "numbers", lambda self, keys: keys.lengths.astype("u8"))
     old, new = ([(versioned_key(b"a", ts), record(ts, True))] for ts in (10, 110))
     assert changed(Batches(new, []), Batches(old, []), WRITES) == new

@@ -1,4 +1,4 @@
-"""Few long values among many are looked up one by one, and are the same that a scan finds."""
+"""Tests that point lookups of sparse default CF values return the same values as a scan."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     ("store", "few"),
     some(("mvcc-long", 0), ("mvcc-long", 4), soak=(("mvcc-short", 0), ("mvcc-short", 4))),
 )
-def test_windows_are_exact(
+def test_time_range_scans_are_exact(
     store: str, few: int, answers: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_values, "_FEW", few)
@@ -72,7 +72,7 @@ def changed_here_and_there() -> History:
     return history
 
 
-def test_a_window_with_few_of_the_values_is_exact(answers: list[bool], tmp_path: Path) -> None:
+def test_time_range_with_few_of_the_values_is_exact(answers: list[bool], tmp_path: Path) -> None:
     history = changed_here_and_there()
     with TikvStore(tmp_path / "store") as tikv:
         history.replay(tikv)

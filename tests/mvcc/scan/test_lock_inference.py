@@ -1,4 +1,4 @@
-"""What becomes of transactions that nobody can end any more."""
+"""Tests inferring the status of unfinished transactions in an offline cluster."""
 
 from __future__ import annotations
 
@@ -80,12 +80,12 @@ def test_only_an_async_commit_with_all_its_locks_is_committed(
     assert end_of(locks) == end
 
 
-def test_a_record_of_one_key_tells_of_all() -> None:
+def test_record_of_one_key_determines_the_transaction_status() -> None:
     locks = {b"p": ASYNC, b"t": OTHERS[b"t"]}
     assert end_of(locks, {b"s": (125,)}) == (125,)
     assert end_of(locks, {b"s": (None,)}) == (None,)
 
 
 @pytest.mark.parametrize("key", [b"p", b"s", b"t"])
-def test_nothing_is_presumed_of_keys_that_are_not_at_hand(key: bytes) -> None:
+def test_status_is_not_inferred_if_a_key_is_unavailable(key: bytes) -> None:
     assert end_of({b"p": ASYNC, **OTHERS}, missing=key) is None

@@ -1,4 +1,4 @@
-"""Locks count as what their transactions came to, where the store knows it."""
+"""Tests resolving locks from the transaction status that the store records."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def resolved(history: History, end_ts: int) -> History | None:
 @pytest.mark.thorough
 @settings(max_examples=rounds(10, 1000), suppress_health_check=list(HealthCheck))
 @given(histories(), st.data())
-def test_a_scan_shows_what_resolving_the_locks_would_have_left(
+def test_scan_matches_the_state_after_resolving_the_locks(
     history: History, data: st.DataObject
 ) -> None:
     moments = sorted({0, *history.timestamps(), MAX_TS - 1})
@@ -100,7 +100,7 @@ def test_a_scan_shows_what_resolving_the_locks_would_have_left(
                 ]
 
 
-def test_each_end_of_a_transaction(tmp_path: Path) -> None:
+def test_each_transaction_outcome_is_recognized(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         for number, name in enumerate([b"committed", b"rolled-back", b"later", b"long"], 1):
             value = b"v" * 300 if name == b"long" else b"v"
@@ -123,7 +123,7 @@ def test_each_end_of_a_transaction(tmp_path: Path) -> None:
     ]
 
 
-def test_a_delete_hides_what_was_there(tmp_path: Path) -> None:
+def test_committed_delete_hides_the_older_value(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         tikv.must_prewrite_put(b"key", b"old", b"key", 10)
         tikv.must_commit(b"key", 10, 11)
@@ -139,7 +139,7 @@ def test_a_delete_hides_what_was_there(tmp_path: Path) -> None:
     ("primary", "message"),
     [(b"here", "its primary is locked too"), (b"elsewhere", "has no record of the primary key")],
 )
-def test_what_is_undecided_still_blocks(primary: bytes, message: str, tmp_path: Path) -> None:
+def test_unresolved_lock_still_blocks(primary: bytes, message: str, tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         tikv.must_prewrite_put(b"a", b"v", primary, 10)
         tikv.must_prewrite_put(b"here", b"v", b"here", 10)
@@ -162,7 +162,7 @@ def test_many_locks_between_two_records(tmp_path: Path) -> None:
     assert locks[0] == replace(locks[-1], key=b"k00000")
 
 
-def test_a_damaged_record_of_the_primary_is_corruption(tmp_path: Path) -> None:
+def test_a_corrupt_record_of_the_primary_is_corruption(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         tikv.must_prewrite_put(b"a", b"v", b"p", 10)
         tikv.write_record(b"p", 20, b"X\x0a")

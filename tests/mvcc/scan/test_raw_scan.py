@@ -1,4 +1,4 @@
-"""Raw pairs that expire: those that have are left out, and the expiry is not counted."""
+"""Tests RawKV scans: expired keys are skipped, and the expiry is not counted in the totals."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def store(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
-def test_what_has_expired_is_left_out(store: Path) -> None:
+def test_expired_keys_are_skipped(store: Path) -> None:
     database = Database(store, store)
     layout = RawLayout(API_V1TTL, 0, compose(NOW * 1000))
     scanner = RawScanner(database, "default", b"z", b"{", layout)
@@ -55,13 +55,13 @@ def test_the_expiry_is_not_counted() -> None:
     assert counted.crc64xor == crc64(b"avalue")
 
 
-def test_a_value_without_room_for_its_expiry_is_damage() -> None:
+def test_value_too_short_for_its_expiry_is_corruption() -> None:
     with pytest.raises(CorruptionError, match="7A61 is too short") as told:
         account_raw(Accounting(), ByteStrings.of([b"za"]), ByteStrings.of([b"1234567"]), API_V1TTL)
     assert told.value.raw_key == b"a"
 
 
-def test_the_newest_version_at_the_end_counts_across_batches(tmp_path: Path) -> None:
+def test_newest_version_at_end_ts_is_selected_across_batches(tmp_path: Path) -> None:
     """Versions of a key that lie in several batches, of which one has been chosen before."""
     with TikvStore(tmp_path / "store", api_version=API_V2) as made, made.batched():
         for ts in range(1, 20_000):
@@ -78,7 +78,7 @@ def test_the_newest_version_at_the_end_counts_across_batches(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("value", [b"", b"v\x04", b"1234567\x01"])
-def test_values_that_cannot_be_of_v2_are_damage(value: bytes) -> None:
+def test_invalid_api_v2_values_are_corruption(value: bytes) -> None:
     with pytest.raises(CorruptionError, match="API V2"):
         account_raw(
             Accounting(),

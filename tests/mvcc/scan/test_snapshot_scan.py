@@ -1,4 +1,4 @@
-"""The entry scanner shows what the model says, whatever was written."""
+"""Tests the MVCC snapshot scan against a model, for arbitrary write histories."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def scan(
 @pytest.mark.thorough
 @settings(max_examples=rounds(8, 1000), suppress_health_check=list(HealthCheck))
 @given(histories(), st.data())
-def test_a_scan_shows_what_the_model_says(history: History, data: st.DataObject) -> None:
+def test_scan_matches_the_model(history: History, data: st.DataObject) -> None:
     newest = max(history.timestamps(), default=0)
     moments = sorted({0, *history.timestamps(), min(newest + 1, MAX_TS)})
     with tempfile.TemporaryDirectory() as folder:
@@ -114,7 +114,7 @@ class Sliced:
 @pytest.mark.thorough
 @settings(max_examples=rounds(6, 300), suppress_health_check=list(HealthCheck))
 @given(histories(), st.data())
-def test_where_reads_begin_and_end_does_not_matter(history: History, data: st.DataObject) -> None:
+def test_scan_does_not_depend_on_read_boundaries(history: History, data: st.DataObject) -> None:
     moments = sorted({0, *history.timestamps()})
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         store = Path(folder) / "store"
@@ -144,7 +144,7 @@ def test_where_reads_begin_and_end_does_not_matter(history: History, data: st.Da
 
 
 @pytest.mark.parametrize("value_size", [0, 60, 255])
-def test_a_batch_ends_where_its_room_does(value_size: int, tmp_path: Path) -> None:
+def test_batch_ends_at_its_target_size(value_size: int, tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv, tikv.batched():
         for i in range(9000):
             value = b"v" * (i % (value_size + 1))
@@ -176,7 +176,7 @@ def is_blocked(source: Source, end_ts: int) -> bool:
     return False
 
 
-def test_versions_of_one_key_over_many_reads_decide_once(tmp_path: Path) -> None:
+def test_key_spanning_many_reads_yields_one_version(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv, tikv.batched():
         for ts in range(10, 30_010, 10):
             tikv.write_record(b"hot", ts, b"P" + varint(ts - 1) + b"v\x01x")
@@ -203,7 +203,7 @@ def varint(number: int) -> bytes:
         (b"P\x01RF\0", "truncated"),
     ],
 )
-def test_a_damaged_record_is_corruption_that_names_its_key(
+def test_a_corrupt_record_is_corruption_that_names_its_key(
     record: bytes, told: str, tmp_path: Path
 ) -> None:
     with TikvStore(tmp_path / "store") as tikv:
@@ -216,7 +216,7 @@ def test_a_damaged_record_is_corruption_that_names_its_key(
     assert versioned_key(b"k", 10).hex().upper() in str(caught.value)
 
 
-def test_a_long_value_that_is_missing_is_corruption(tmp_path: Path) -> None:
+def test_missing_default_cf_value_is_corruption(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         tikv.write_record(b"k", 10, b"P\x09")
         tikv.write_record(b"l", 10, b"P\x09")
@@ -228,7 +228,7 @@ def test_a_long_value_that_is_missing_is_corruption(tmp_path: Path) -> None:
         scan(source, 0, 20)
 
 
-def test_keys_and_values_of_many_lengths_are_counted_alike(tmp_path: Path) -> None:
+def test_keys_and_values_of_many_lengths_are_counted_correctly(tmp_path: Path) -> None:
     history = History()
     for i in range(3000):
         key, value = b"k" * (i % 41) + b"%d" % i, b"v" * (i % 300)
@@ -248,7 +248,7 @@ def test_keys_and_values_of_many_lengths_are_counted_alike(tmp_path: Path) -> No
     assert parse_write(b"P\x09").write_type == PUT
 
 
-def test_a_scan_that_finds_nothing_gives_signs_of_life(
+def test_scan_that_finds_nothing_still_signals_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with TikvStore(tmp_path / "store") as tikv:
