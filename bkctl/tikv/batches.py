@@ -22,8 +22,13 @@ def answers_by_region(
 ) -> Iterator[tuple[Sequence[_Item], Any]]:
     """Group `items` by Region, send each batch to TiKV, and yield the batch with its response.
 
-    The items must be in key order. `make` builds the request for a batch of at most `most` items. A
-    retry may execute a request twice. Raise ClusterError if a Region does not respond in time.
+    - `items`: the keys or writes to send, in key order.
+    - `key_of`: returns the user key of an item.
+    - `method`: selects the RPC to call on a store.
+    - `make`: builds the request for one batch.
+    - `most`: the maximum number of items in a batch.
+
+    A retry may execute a request twice. Raise ClusterError if a Region does not respond in time.
     """
     first = 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)

@@ -27,7 +27,10 @@ class RetryCause(Enum):
 
 
 class Deadline:
-    """The deadline for all attempts of a request. Setting the `ended` event ends it early."""
+    """The time limit for all attempts of a cluster request, with backoff between the attempts.
+
+    If another thread sets the event `ended`, the retries stop early.
+    """
 
     def __init__(self, seconds: float, ended: threading.Event | None = None) -> None:
         self._end = time.monotonic() + seconds
@@ -37,13 +40,14 @@ class Deadline:
 
     @property
     def left(self) -> float:
-        """The remaining seconds, at least 0."""
+        """The seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self._end - time.monotonic())
 
     def wait(self, cause: RetryCause, what: str, at_least: float = 0.0) -> None:
-        """Wait before the next attempt, or raise ClusterError with the text `what` if time is up.
+        """Back off before the next attempt of a request, or raise ClusterError if time is up.
 
-        `at_least` is the delay in seconds that the server requested.
+        `cause` determines the delay, and `at_least` is the delay in seconds that the server
+        requested. `what` describes the last failure, and becomes the error message.
         """
         first, longest = cause.value
         tries = self._tries.get(cause, 0)
@@ -51,6 +55,9 @@ class Deadline:
         pause = min(longest, first * 2 ** min(tries, 20)) * random.uniform(0.5, 1.0)
         pause = max(pause, min(at_least, longest))
         if pause >= self.left:
-            raise ClusterError(f"{what}; tried for {self._seconds:.0f} s")
+            raise ClusterError(
+                f"{what}; tried for {self._seconds:.0f} s, then the request to the cluster "
+                "timed out"
+            )
         if self._ended.wait(pause):
             raise ClusterError(f"{what}; the request was not retried because the run is ending")

@@ -40,8 +40,10 @@ _MODE_TRY_SECONDS = 5.0
 class SstPart(Struct, frozen=True):
     """An SST file that is ready to be uploaded to TiKV and ingested.
 
-    `first_key` and `last_key` are its smallest and largest encoded keys. The upload consists of the
-    file at `path`, with its last bytes replaced by `ending`.
+    - `path`: the local file.
+    - `ending`: the bytes that replace the end of the local file in the upload.
+    - `family`: the column family.
+    - `first_key`, `last_key`: the smallest and largest encoded keys in the file.
     """
 
     path: Path
@@ -80,7 +82,7 @@ class Importer:
         Raise RegionRefusedError if the Region changed: the caller must then look it up again, and
         may have to split the file. Raise ClusterError if a retry cannot help.
         """
-        meta = self._meta_of(region, part)
+        meta = self._build_sst_meta(region, part)
         for number, peer in enumerate(region.peers):
             self._upload(peer.store_id, meta, part, deadline, is_first=number == 0)
         while True:
@@ -99,7 +101,7 @@ class Importer:
                     raise RegionRefusedError(str(e), RetryCause.MOVED, is_changed=True) from None
                 region = now
 
-    def _meta_of(self, region: Region, part: SstPart) -> import_sstpb_pb2.SSTMeta:
+    def _build_sst_meta(self, region: Region, part: SstPart) -> import_sstpb_pb2.SSTMeta:
         crc32 = length = 0
         for piece in part.pieces():
             crc32 = zlib.crc32(piece, crc32)
@@ -127,7 +129,11 @@ class Importer:
         *,
         is_first: bool,
     ) -> None:
-        """Upload the file to one store, with a few retries."""
+        """Upload an SST file to one TiKV store, with a few retries.
+
+        `is_first` marks the upload to the Region's first replica, the only one whose bytes are
+        passed to the `take` callback.
+        """
         for tries in range(_UPLOADS):
             problem = self._send(store_id, meta, part, is_first=is_first and not tries)
             # After a lost response the file exists, and a store keeps only complete files.
@@ -146,7 +152,7 @@ class Importer:
     def _send(
         self, store_id: int, meta: import_sstpb_pb2.SSTMeta, part: SstPart, *, is_first: bool
     ) -> str:
-        """Upload a file once. Return the error, or an empty string on success."""
+        """Try once to upload an SST file to a store. Return the error message, or "" on success."""
         import grpc
 
         def requests() -> Iterator[import_service_pb2.UploadRequest]:
@@ -193,7 +199,10 @@ def import_mode(
             try:
                 switch(import_service_pb2.Import, warned_stores)
             except ClusterError as e:
-                warn(f"cannot renew the import mode of the stores: {e}")
+                warn(
+                    f"cannot renew the import mode of the stores: {e}. The restore continues, "
+                    "but may be slower"
+                )
 
     thread = threading.Thread(target=renew, daemon=True, name="import-mode")
     try:

@@ -32,7 +32,10 @@ _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.Lock
 
 
 class OpenLock(Struct, frozen=True):
-    """A lock that cannot be resolved because its transaction has not ended. Keys are user keys."""
+    """A transaction lock that cannot be resolved, because its transaction has not ended.
+
+    `key` and `primary` are user keys. `why` is the reason, for messages.
+    """
 
     key: bytes
     primary: bytes
@@ -108,10 +111,10 @@ class LockResolver:
         Return the lock if its transaction is still running, and None if it was resolved. Raise
         ClusterError if the cluster does not respond in time.
         """
-        ends, stays = self._find_outcomes((lock,), self._stores.pd.tso())
-        if ends:
-            self._clear(lock.key, ends)
-        return stays
+        outcomes, open_lock = self._find_outcomes((lock,), self._stores.pd.tso())
+        if outcomes:
+            self._clear(lock.key, outcomes)
+        return open_lock
 
     def _find_outcomes(
         self, locks: Iterable[LockInfo], now: int
@@ -121,21 +124,21 @@ class LockResolver:
         Return the outcomes by start_ts, and the first lock whose transaction has not ended. An
         expired transaction is rolled back or committed by this call.
         """
-        ends: dict[int, _Outcome] = {}
+        outcomes: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
-        stays = None
+        open_lock = None
         for lock in locks:
             start_ts = lock.lock_version
-            if start_ts not in ends and start_ts not in undecided:
+            if start_ts not in outcomes and start_ts not in undecided:
                 found = self._find_outcome(lock, now)
                 if isinstance(found, _Outcome):
-                    ends[start_ts] = found
+                    outcomes[start_ts] = found
                 else:
                     undecided[start_ts] = found
-            if start_ts in undecided and stays is None:
+            if start_ts in undecided and open_lock is None:
                 why = undecided[start_ts]
-                stays = OpenLock(lock.key, lock.primary_lock, start_ts, why)
-        return ends, stays
+                open_lock = OpenLock(lock.key, lock.primary_lock, start_ts, why)
+        return outcomes, open_lock
 
     def _find_outcome(self, lock: LockInfo, now: int) -> _Outcome | str:
         """Return the outcome of a lock's transaction, or the reason why it has none yet.
@@ -240,18 +243,21 @@ class LockResolver:
             check_answer(answer.error)
         return end
 
-    def _clear(self, key: bytes, ends: dict[int, _Outcome]) -> None:
+    def _clear(self, key: bytes, outcomes: dict[int, _Outcome]) -> None:
         """Commit or roll back the locks of finished transactions in the Region that contains `key`.
 
-        `ends` has the outcome of each transaction.
+        `outcomes` maps the start_ts of each transaction to its outcome.
         """
-        infos = [kvrpcpb_pb2.TxnInfo(txn=ts, status=end.commit_ts) for ts, end in ends.items()]
+        infos = [kvrpcpb_pb2.TxnInfo(txn=ts, status=end.commit_ts) for ts, end in outcomes.items()]
         request = kvrpcpb_pb2.ResolveLockRequest(txn_infos=infos)
         answer, _region = self._stores.call(key, lambda store: store.tikv.KvResolveLock, request)
         check_answer(answer.error)
 
     def _by_region(self, keys: Iterable[bytes], method: Any, make: Any) -> Iterator[Any]:
-        """Send the keys in batches per Region, and yield each batch with its response."""
+        """Send one request per batch of keys in a Region, and yield each batch with its response.
+
+        `method` selects the RPC, and `make` builds the request for a batch.
+        """
         ordered = sorted(set(keys))
         return answers_by_region(self._stores, ordered, bytes, method, make, most=_KEYS_AT_A_TIME)
 

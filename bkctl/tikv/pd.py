@@ -45,9 +45,11 @@ _A = TypeVar("_A", bound=_Answer)
 
 
 class StoreInfo(Struct, frozen=True):
-    """A store of the cluster. `address` serves gRPC, and `status_address`, if any, serves HTTP.
+    """A TiKV or TiFlash store of the cluster, as PD reports it.
 
-    `import_address` accepts SST uploads. For TiFlash it differs from the address for reads.
+    - `address`: its gRPC address.
+    - `import_address`: the address for SST uploads; for TiFlash it differs from `address`.
+    - `status_address`: its HTTP address, if it has one.
     """
 
     id: int
@@ -77,10 +79,10 @@ class PdClient:
         `seconds` is the time limit for each request. Raise UsageError if no endpoint is a
         responding PD.
         """
-        self._given = tuple(
+        self._endpoints = tuple(
             each.strip().rstrip("/") for each in endpoints.split(",") if each.strip()
         )
-        if not self._given:
+        if not self._endpoints:
             raise UsageError(
                 f"--pd {endpoints!a} contains no address; check --pd: HOST:PORT[,HOST:PORT...] is "
                 "the expected format"
@@ -122,7 +124,10 @@ class PdClient:
         return self._channels
 
     def deadline(self, seconds: float | None = None) -> Deadline:
-        """Return a deadline that expires early when this client shuts down."""
+        """Return a retry deadline for one request, which expires early if this client shuts down.
+
+        `seconds` defaults to the client's time limit for requests.
+        """
         return Deadline(self._seconds if seconds is None else seconds, self._ended)
 
     @contextmanager
@@ -245,7 +250,7 @@ class PdClient:
         """Return whether PD is still moving a Region that it was asked to scatter."""
         request = pdpb_pb2.GetOperatorRequest(header=self._header(), region_id=region_id)
         answer = self._ask(
-            lambda pd, timeout: pd.GetOperator(request, timeout=timeout), refusals=True
+            lambda pd, timeout: pd.GetOperator(request, timeout=timeout), return_errors=True
         )
         return (
             not answer.header.HasField("error")
@@ -278,14 +283,15 @@ class PdClient:
 
     def _ask(
         self,
-        ask: Callable[[PDStub, float], _A],
+        send: Callable[[PDStub, float], _A],
         deadline: Deadline | None = None,
         *,
-        refusals: bool = False,
+        return_errors: bool = False,
     ) -> _A:
         """Send a request to the PD leader, with retries, and return the response.
 
-        A response that reports an error is retried too, unless `refusals` is set.
+        The callback `send` performs the RPC, given a PD stub and a timeout. A response that reports
+        an error is retried too, unless `return_errors` is set.
         """
         import grpc
 
@@ -296,12 +302,12 @@ class PdClient:
             leader = self._leader
             try:
                 stub = PDStub(self._channels.to(leader))
-                answer = ask(stub, min(_TRY_SECONDS, max(deadline.left, 0.1)))
+                answer = send(stub, min(_TRY_SECONDS, max(deadline.left, 0.1)))
             except grpc.RpcError as e:
                 refused = self._channels.tls_problem(leader, min(_TLS_SECONDS, deadline.left))
                 problem = f"PD at {leader} does not answer ({refused or describe_rpc_error(e)})"
             else:
-                if refusals or not answer.header.HasField("error"):
+                if return_errors or not answer.header.HasField("error"):
                     return answer
                 problem = f"PD at {leader} rejected the request: {answer.header.error.message}"
             deadline.wait(RetryCause.UNREACHABLE, problem)
@@ -315,7 +321,7 @@ class PdClient:
         """
         while True:
             problems, is_hopeless = [], not self._members
-            for endpoint in dict.fromkeys((*self._members, *self._given)):
+            for endpoint in dict.fromkeys((*self._members, *self._endpoints)):
                 problem = self._ask_member(endpoint, deadline)
                 if problem is None:
                     return
@@ -331,7 +337,7 @@ class PdClient:
 
         from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
-        share = max(deadline.left / (len(self._given) + 1), 0.1)
+        share = max(deadline.left / (len(self._endpoints) + 1), 0.1)
         try:
             answer = PDStub(self._channels.to(endpoint)).GetMembers(
                 pdpb_pb2.GetMembersRequest(), timeout=min(_TRY_SECONDS, share)

@@ -35,9 +35,10 @@ def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
 
 
 def raw_pairs(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:
-    """Yield the RawKV pairs of `[start, end)` in key order. `family` is empty in API V2.
+    """Yield the RawKV key-value pairs in `[start, end)` of a running cluster, in key order.
 
-    In a transactional API V1 cluster, this yields the MVCC records: encoded keys with timestamps.
+    `family` is the column family, which must be empty in API V2. In a transactional API V1 cluster,
+    this yields the MVCC records: encoded keys with timestamps.
     """
 
     def ask(key: bytes, limit: int) -> tuple[Any, Region]:

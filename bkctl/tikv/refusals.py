@@ -14,9 +14,10 @@ from bkctl.tikv.deadline import RetryCause
 class RegionRefusedError(ClusterError):
     """Raised if a request to a Region failed but may succeed when it is retried.
 
-    `cause` determines the backoff, and `at_least` is the delay in seconds that the store requested.
-    `is_changed` means that the Region's epoch changed or an uploaded file is gone, so the request
-    must be prepared again.
+    - `cause`: the kind of failure, which determines the backoff.
+    - `at_least`: the delay in seconds that the store requested.
+    - `is_changed`: the Region's epoch changed or an uploaded file is gone, so the request must
+      be prepared again.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> Clust
         stores = ", ".join(map(str, error.disk_full.store_id)) or str(store_id)
         return RegionRefusedError(f"{where}: the disk of store {stores} is full", RetryCause.BUSY)
     if error.HasField("raft_entry_too_large"):
-        return ClusterError(f"{what}: {error.message}")
+        return ClusterError(f"TiKV rejected a write to {what}: {error.message}")
     if kind in _WAITING:
         return RegionRefusedError(what, RetryCause.BUSY)
     return RegionRefusedError(what, RetryCause.MOVED, is_changed=kind in _CHANGED)

@@ -46,10 +46,11 @@ _NO_LIMIT = (1 << 31) - 1
 def paused_schedulers(
     urls: str, store_count: int, warn: Callable[[str], None], tls: Tls | None = None
 ) -> Iterator[None]:
-    """Keep PD's balancing schedulers paused within the block, and resume them when it ends.
+    """Pause PD's balancing schedulers during the `with` block, so Regions stay put for ingestion.
 
-    A failure to renew or end the pause is reported to `warn`. Raise ClusterError if PD does not
-    pause.
+    `urls` are the PD addresses. PD's scheduling limits are scaled by `store_count`. A failure to
+    renew or end the pause is reported to the callback `warn`. Raise ClusterError if the schedulers
+    cannot be paused.
     """
     pause = _Pause(urls, tls, store_count)
     ended = threading.Event()

@@ -28,8 +28,9 @@ _SETTINGS = (
 
 
 class SqlServer(Struct, frozen=True):
-    """The address of a TiDB server and the credentials for it. `ca` enables TLS
-    with verification.
+    """The address of a TiDB server and the credentials for it.
+
+    If the CA certificate file `ca` is set, the connection uses TLS and verifies the server.
     """
 
     host: str
@@ -42,7 +43,10 @@ class SqlServer(Struct, frozen=True):
     def at(
         cls, address: str, user: str = "root", password: str = "", ca: Path | None = None
     ) -> SqlServer:
-        """Parse `host:port`. Raise UsageError if the address is invalid."""
+        """Describe the TiDB server at `address`, which is `host` or `host:port`.
+
+        Raise UsageError if the address is invalid.
+        """
         host, colon, port = address.rpartition(":")
         if not colon or (":" in host and not host.startswith("[")):
             host, port = address, str(DEFAULT_PORT)
@@ -102,8 +106,8 @@ class SqlClient:
             code, message = _parse_error(e)
             if code in _DENIED:
                 raise UsageError(
-                    f"{server}: {message}; check --tidb-user, and BKCTL_TIDB_PASSWORD or "
-                    "--tidb-password-file"
+                    f"cannot log in to {server}: {message}; check --tidb-user, and "
+                    "BKCTL_TIDB_PASSWORD or --tidb-password-file"
                 ) from None
             raise ClusterError(f"{server} cannot be reached: {message}") from None
         return connection

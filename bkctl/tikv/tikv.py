@@ -55,9 +55,11 @@ Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]
 class StoreClient:
     """A thread-safe client that sends requests to the TiKV stores of a running cluster.
 
-    It is usable while its PdClient is open. Its methods take user keys. `api_version` is 0 for API
-    V1 and 2 for API V2. `is_raw` selects RawKV requests. `is_encoded` says whether the cluster's
-    Region boundaries are in memcomparable encoding.
+    It is usable while its PD client is open. Its methods take user keys.
+
+    - `api_version`: 0 for API V1, and 2 for API V2.
+    - `is_raw`: the requests are RawKV requests.
+    - `is_encoded`: the cluster's Region boundaries are in memcomparable encoding.
     """
 
     def __init__(self, pd: PdClient, api_version: int = 0, *, is_raw: bool = False) -> None:
@@ -150,7 +152,8 @@ class StoreClient:
     ) -> _Response:
         """Send a request once to a Region's leader, with a limit of `timeout` seconds.
 
-        Raise RegionRefusedError if a retry may help. The Region cache has then been updated.
+        `method` selects the RPC. Raise RegionRefusedError if a retry may help; the Region cache is
+        updated first, so that the retry uses the latest routing information.
         """
         import grpc
 

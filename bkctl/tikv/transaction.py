@@ -118,8 +118,8 @@ class Transaction:
                     refused += changes
                     for error in answer.errors:
                         _check_conflict(error)
-                    stays = [resolver.end(error.locked) for error in answer.errors]
-                    for lock in filter(None, stays):
+                    open_locks = [resolver.end(error.locked) for error in answer.errors]
+                    for lock in filter(None, open_locks):
                         deadline.wait(RetryCause.BUSY, str(lock))
             left = refused
 
@@ -182,7 +182,7 @@ class Transaction:
     def _on_all(
         self, work: Callable[[Sequence[Change]], None], chunks: Sequence[Sequence[Change]]
     ) -> None:
-        """Run `work` on all chunks concurrently, and return when none is still running."""
+        """Call `work` concurrently on each chunk of the transaction's writes, and wait for all."""
         if not chunks:
             return
         with self._stores.pd.threads(self._jobs, "transaction") as threads:

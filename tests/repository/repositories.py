@@ -1,4 +1,4 @@
-"""Repositories put together folder by folder, for what looks at them from outside."""
+"""Build test repositories one backup directory at a time, without running a backup."""
 
 from __future__ import annotations
 

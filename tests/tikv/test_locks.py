@@ -1,4 +1,4 @@
-"""Locks that dead clients left, resolved by the cluster: each as its transaction's end has it."""
+"""Locks of dead clients are committed or rolled back according to their transaction status."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LOSSES = (Fault.CUT, Fault.LOST_ANSWER)
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_orphans_of_every_kind_end_as_they_must(
+def test_abandoned_locks_of_every_kind_are_resolved_correctly(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     draw = random.Random(seed)
@@ -65,7 +65,7 @@ def test_only_the_range_asked_for_is_resolved(tmp_path: Path) -> None:
         assert cluster.locks() == before
 
 
-def test_a_contradiction_is_told_in_a_line(tmp_path: Path) -> None:
+def test_an_inconsistent_transaction_is_reported_in_one_line(tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         start_ts = cluster.now() - HOUR
         cluster.lock(b"a", Lock("P", b"b", start_ts, short_value=b""))

@@ -1,4 +1,4 @@
-"""PD is asked at whoever leads it, over TLS too, and its schedulers go on whatever happens."""
+"""The PD client follows the leader, supports TLS, and always resumes paused schedulers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_tls_serves_grpc_and_http(tmp_path: Path) -> None:
             PdClient(cluster.pd_address, make_tls(files.ca, None, None), seconds=1)
 
 
-def test_schedulers_are_paused_and_go_on_whatever_happens(tmp_path: Path) -> None:
+def test_schedulers_are_paused_and_always_resumed(tmp_path: Path) -> None:
     told: list[str] = []
     with Cluster(tmp_path) as cluster:
 
@@ -67,7 +67,7 @@ def test_schedulers_are_paused_and_go_on_whatever_happens(tmp_path: Path) -> Non
     assert not told
 
 
-def test_schedulers_that_come_later_are_paused_too(
+def test_schedulers_that_start_later_are_paused_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(schedulers, "_LOOK_SECONDS", 0.01)
@@ -83,7 +83,7 @@ def test_schedulers_that_come_later_are_paused_too(
         assert cluster.is_normal
 
 
-def test_files_that_cannot_serve_tls_are_named(tmp_path: Path) -> None:
+def test_unusable_tls_files_are_named_in_the_error(tmp_path: Path) -> None:
     files = make_certificates(tmp_path)
     with pytest.raises(UsageError, match="--key is missing"):
         make_tls(files.ca, files.cert, None)

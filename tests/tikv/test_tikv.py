@@ -1,4 +1,4 @@
-"""Requests reach the leaders of their keys' regions, whatever those go through meanwhile."""
+"""Requests reach the leader of the right Region while Regions and their leaders change."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _scan(client: StoreClient) -> dict[bytes, bytes]:
             return found
 
 
-def test_all_regions_answer_though_they_change(cluster: Cluster) -> None:
+def test_requests_succeed_while_regions_change(cluster: Cluster) -> None:
     with PdClient(cluster.pd_address) as pd:
         client = StoreClient(pd)
         assert _scan(client) == ASKED
@@ -56,7 +56,7 @@ def test_all_regions_answer_though_they_change(cluster: Cluster) -> None:
         assert {fault for _, _, fault in cluster.faults.struck} == {*CHANGES, *LOSSES}
 
 
-def test_a_store_that_is_gone_is_told_in_time(cluster: Cluster) -> None:
+def test_an_unreachable_store_is_reported_by_the_deadline(cluster: Cluster) -> None:
     with PdClient(cluster.pd_address) as pd:
         client = StoreClient(pd)
         for store_id in (1, 2, 3, 4):

@@ -1,4 +1,4 @@
-"""TLS towards PD: whoever does not trust the other is told why, by HTTP and by gRPC alike."""
+"""TLS failures with PD are reported with their cause, over both HTTP and gRPC."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> tuple[Certificates, Certi
 
 
 @pytest.mark.parametrize("ask", [fetch_gc_safe_point, by_grpc])
-def test_what_is_not_trusted_is_told_at_once(
+def test_an_untrusted_certificate_is_reported_immediately(
     files: tuple[Certificates, Certificates], tmp_path: Path, ask: Ask
 ) -> None:
     own, other = files
@@ -54,7 +54,7 @@ def test_what_is_not_trusted_is_told_at_once(
 
 
 @pytest.mark.parametrize("ask", [fetch_gc_safe_point, by_grpc])
-def test_a_certificate_that_has_expired_is_told(tmp_path: Path, ask: Ask) -> None:
+def test_an_expired_certificate_is_reported(tmp_path: Path, ask: Ask) -> None:
     files = make_certificates(tmp_path / "tls", is_expired=True)
     with (
         Cluster(tmp_path, tls=files) as cluster,
@@ -63,7 +63,7 @@ def test_a_certificate_that_has_expired_is_told(tmp_path: Path, ask: Ask) -> Non
         ask(cluster.pd_address, make_tls(files.ca, None, None))
 
 
-def test_the_region_map_comes_over_tls(
+def test_the_region_map_is_read_over_tls(
     files: tuple[Certificates, Certificates], tmp_path: Path
 ) -> None:
     own, other = files

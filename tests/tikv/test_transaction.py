@@ -1,4 +1,4 @@
-"""Transactions written in two phases: whole or not at all, whatever regions go through."""
+"""Two-phase commit writes all keys or none, even while Regions change."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _HOUR = 3600_000 << 18
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_all_keys_are_written_at_one_time(
+def test_all_keys_are_written_with_one_commit_timestamp(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     draw = random.Random(seed)
@@ -56,7 +56,7 @@ def test_all_keys_are_written_at_one_time(
         assert cluster.contents(commit_ts - 1) == before
 
 
-def test_what_others_wrote_since_is_told_and_nothing_stays_locked(tmp_path: Path) -> None:
+def test_a_write_conflict_is_reported_and_leaves_no_locks(tmp_path: Path) -> None:
     changes: list[Change] = [(b"a", b"1"), (b"m", b"2"), (b"z", None)]
     with Cluster(tmp_path, stores=1, bounds=[b"f", b"p"]) as cluster:
         with PdClient(cluster.pd_address) as pd:
@@ -69,7 +69,7 @@ def test_what_others_wrote_since_is_told_and_nothing_stays_locked(tmp_path: Path
         assert cluster.contents() == {b"z": b"theirs"}
 
 
-def test_a_living_transaction_is_waited_for_and_left_alone(
+def test_a_running_transaction_is_waited_for_and_not_rolled_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "_OTHERS_SECONDS", 0.3)
@@ -84,7 +84,7 @@ def test_a_living_transaction_is_waited_for_and_left_alone(
         assert cluster.locks() == {b"b": theirs}
 
 
-def test_one_that_others_ended_is_not_committed(tmp_path: Path) -> None:
+def test_a_transaction_rolled_back_by_another_client_is_not_committed(tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1, bounds=[b"b"]) as cluster:
         with PdClient(cluster.pd_address) as pd:
             stores = StoreClient(pd)

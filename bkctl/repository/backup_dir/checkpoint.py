@@ -57,10 +57,10 @@ class CheckpointRecord(Struct, frozen=True):
 class FinishedRange(Struct, frozen=True, omit_defaults=True):
     """A key range that a backup run has finished, with the SST files that were saved for it.
 
-    The keys are raw user keys `[start_key, end_key)`. With `takes_all`, the range does not depend
-    on the base backup, even if it has no files. `newest_ts` is the newest commit timestamp that the
-    run had seen, or 0 if none or unknown. `record` is the checkpoint file that the range was read
-    from, and is not stored.
+    - `start_key`, `end_key`: the range, as raw user keys with an exclusive end.
+    - `takes_all`: the range does not depend on the base backup, even if it has no files.
+    - `newest_ts`: the newest commit timestamp that the run had seen; 0 if none or unknown.
+    - `record`: the checkpoint file that the range was read from. This field is not stored.
     """
 
     region_id: Count
@@ -121,10 +121,11 @@ def keep_checkpoints(
     kept: Iterable[FinishedRange],
     folder: str = CHECKPOINT_FOLDER,
 ) -> set[str]:
-    """Return the checkpoint files to keep when a resumed backup reuses the key ranges `kept`.
+    """Return the names of the checkpoint files that a resumed backup must keep.
 
-    If a file also lists ranges that must be backed up again, its reused ranges are written to a new
-    file. The result then has the name of the new file instead.
+    `kept` are the already finished key ranges that the resumed backup reuses. If a checkpoint file
+    also lists ranges that must be backed up again, its reusable ranges are written to a new file,
+    whose name is returned instead.
     """
     by_record: dict[CheckpointRecord | None, list[FinishedRange]] = {}
     for each in kept:

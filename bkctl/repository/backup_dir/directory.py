@@ -72,9 +72,10 @@ _OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME})
 
 
 class StoredMeta(Struct, frozen=True):
-    """A backup's metadata and the SHA-256 of the stored backupmeta file.
+    """A backup's parsed metadata, with the SHA-256 of the backupmeta file that it was read from.
 
-    `index_names` are the additional metadata files of a version 1 backupmeta.
+    `index_names` are the names of the additional files over which a large backupmeta (format
+    version 1) is spread.
     """
 
     meta: BackupMeta
@@ -162,11 +163,14 @@ class BackupDir:
         self._storage.save_file(self.object_name(file_name), path)
 
     def write_index(self, file_name: str, data: bytes) -> None:
-        """Write a metadata index file; call this before the backup is finalized."""
+        """Write one of the additional files that hold metadata too large for backupmeta itself.
+
+        Call this before the backup is finalized.
+        """
         self._storage.write(self.object_name(file_name), data)
 
     def remove_index(self, file_names: Iterable[str]) -> None:
-        """Remove metadata index files that backupmeta will not refer to."""
+        """Delete additional metadata files that the final backupmeta will not refer to."""
         self._storage.delete_all(self.object_name(name) for name in file_names)
 
     def write_report(self, report: Report) -> None:
@@ -218,7 +222,8 @@ class BackupDir:
     def _retain_files(self, meta: BackupMeta, check: Callable[[], None]) -> None:
         """Protect the backup's files from deletion with object lock, if the storage uses it.
 
-        This is done only at finalization, because an unfinished run may need to delete its files.
+        This is done only when the backup is finalized, because an unfinished run may need to delete
+        its files. The callback `check` raises if the run may no longer finalize the backup.
         """
         if not self._storage.retains:
             return
@@ -230,9 +235,9 @@ class BackupDir:
 
     def _auxiliary_files(self) -> list[str]:
         """Return the object names of the report and the metadata index files."""
-        passed = {self.object_name(name) for name in (LOCK_NAME, TAGS_NAME, META_NAME)}
+        excluded = {self.object_name(name) for name in (LOCK_NAME, TAGS_NAME, META_NAME)}
         start = len(self.object_name(""))
-        names = [info.name for info in self.list_files() if info.name not in passed]
+        names = [info.name for info in self.list_files() if info.name not in excluded]
         return [name for name in names if "/" not in name[start:] and not name.endswith(".sst")]
 
     def _check_files(self, meta: BackupMeta) -> None:
@@ -253,7 +258,10 @@ class BackupDir:
                 )
 
     def remove_unnamed(self, named: Collection[str]) -> None:
-        """Remove SST files that are not in `named`, such as those left by crashed workers."""
+        """Delete stray SST files from the backup directory, such as those left by crashed workers.
+
+        `named` are the names of the files that belong to the backup and are kept.
+        """
         own = {self.object_name(name) for name in named}
         found = [info.name for info in self.list_files() if info.name.endswith(".sst")]
         self._storage.delete_all(name for name in found if name not in own)
@@ -295,10 +303,11 @@ class BackupDir:
         return StoredMeta(without_unused_ivs(self.open_file, meta), sha256, names)
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
-        """Pass each entry of backupmeta to `sink`, without keeping the entries in memory.
+        """Stream the entries of backupmeta (SST files, schemas, key ranges) to the receiver `sink`.
 
-        Return the header fields and the SHA-256 of backupmeta. Raise UsageError if the backup is
-        missing or unfinished, and CorruptionError if its metadata is corrupt.
+        The entries are not kept in memory. Return the header fields and the SHA-256 of backupmeta.
+        Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata
+        is corrupt.
         """
         with self._open_meta() as (stored, plaintext):
             head = walk_meta(plaintext, f"{self.where}: {META_NAME}", sink, self.open_index)
@@ -306,13 +315,19 @@ class BackupDir:
 
     @contextmanager
     def open_meta(self) -> Iterator[StoredObject]:
-        """Open the plaintext of backupmeta. Raise UsageError if it is missing or needs a key."""
+        """Open the backupmeta file for reading, decrypting it if necessary.
+
+        Raise UsageError if the file is missing, or if it is encrypted and the key is missing or
+        wrong.
+        """
         with self._open_meta() as (_, plaintext):
             yield plaintext
 
     @contextmanager
     def _open_meta(self) -> Iterator[tuple[StoredObject, StoredObject]]:
-        """Open backupmeta and yield two views of it: the stored bytes and the decrypted bytes."""
+        """Open backupmeta and yield two readers: one of the stored bytes and
+        one of the plaintext.
+        """
         cipher = self._storage.meta_cipher
         try:
             with open_stored(self._storage, self.object_name(META_NAME), MAX_META_BYTES) as stored:
@@ -461,11 +476,13 @@ class BackupDir:
 
 
 class BackupEntry(Struct, frozen=True):
-    """A directory in a repository, as found by `list_backups`.
+    """A directory in a repository that may hold a backup, as found by `list_backups`.
 
-    It is `complete` if it has a backupmeta, and `claimed` if it has a backup.lock; with neither, it
-    may not be a backup. `modified` is the time of backupmeta, or else of backup.lock, in Unix
-    seconds.
+    - `complete`: it has a backupmeta, so the backup is finished.
+    - `claimed`: it has a backup.lock, so a backup was started in it.
+    - `modified`: the modification time of backupmeta, or else of backup.lock, in Unix seconds.
+
+    A directory with neither file may not be a backup.
     """
 
     name: str

@@ -47,8 +47,8 @@ def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
     with_iv = [file for file in meta.files if file.cipher_iv]
     if not with_iv or _are_encrypted(open_file, with_iv):
         return meta
-    plain = (replace(file, cipher_iv=b"") if file.cipher_iv else file for file in meta.files)
-    return replace(meta, files=tuple(plain))
+    unencrypted = (replace(file, cipher_iv=b"") if file.cipher_iv else file for file in meta.files)
+    return replace(meta, files=tuple(unencrypted))
 
 
 def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
@@ -65,9 +65,10 @@ def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
 
 
 def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) -> RandomReader:
-    """Return a reader of the file's plaintext, decrypting it if it is encrypted.
+    """Wrap the reader of a backup's SST file so that it returns plaintext.
 
-    Raise UsageError if the key is missing, and CorruptionError if the IV is invalid.
+    `file` is the file's entry in backupmeta, which says whether it is encrypted. Raise UsageError
+    if the file is encrypted and `cipher` is None, and CorruptionError if its IV is invalid.
     """
     if not file.cipher_iv:
         return reader

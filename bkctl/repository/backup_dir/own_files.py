@@ -37,10 +37,12 @@ _OWN_NAME = re.compile("|".join(f"(?:{pattern})" for pattern in _PATTERNS), re.A
 
 
 def select_own_files(names: Iterable[str], listed: Collection[str] = ()) -> set[str]:
-    """Return the file names in a backup directory that belong to the backup itself.
+    """Select the files in a backup directory that bkctl, br or TiKV wrote, judging by their names.
 
-    Names in `listed` are always included. Files in a subdirectory that holds another backup are
-    excluded; br's documentation suggests that layout for incremental backups.
+    Only these files are deleted with the backup. `names` are all files in the directory. `listed`
+    are files known to belong to the backup, such as those in backupmeta; they are always selected.
+    Files in a subdirectory that holds another backup are excluded; br's documentation suggests that
+    layout for incremental backups.
     """
     present = list(names)
     nested = tuple(

@@ -44,12 +44,14 @@ UNREADABLE = Marks(True, ())
 
 
 def check_tag(tag: str) -> None:
-    """Raise UsageError if `tag` is not a valid tag."""
+    """Raise UsageError unless a backup tag is 1 to 64 printable characters,
+    with no space or comma.
+    """
     if not _is_tag(tag):
-        shown = tag if len(tag) <= _MAX_TAG else tag[:_MAX_TAG] + "..."
+        shortened = tag if len(tag) <= _MAX_TAG else tag[:_MAX_TAG] + "..."
         raise UsageError(
-            f"invalid tag {shown!a}; use 1 to {_MAX_TAG} printable characters without spaces or "
-            "commas"
+            f"invalid tag {shortened!a}; use 1 to {_MAX_TAG} printable characters without spaces "
+            "or commas"
         )
 
 
@@ -130,5 +132,6 @@ def _parse(data: bytes, where: str) -> Marks:
         if len(marks.tags) <= MAX_TAGS and all(map(_is_tag, marks.tags)):
             return Marks(marks.is_pinned, tuple(sorted(set(marks.tags))))
     raise CorruptionError(
-        f"{where}: the pin and tags cannot be parsed; the backup is treated as pinned"
+        f"{where}: the pin and tags cannot be parsed; the backup is treated as pinned, so it will "
+        "not be deleted"
     )

@@ -53,46 +53,54 @@ class RecoveryPoints(Struct, frozen=True):
 
     @property
     def keys(self) -> KeySet:
-        """All keys that have a recovery point."""
+        """All keys for which the backup is known to have every write up to some timestamp."""
         return self.since(1)
 
     def since(self, ts: int) -> KeySet:
-        """Return the keys whose recovery point is at or after `ts`."""
+        """Return the keys for which the backup has every write up to the
+        timestamp `ts` or later.
+        """
         return KeySet.of(r for at, keys in self.parts if at >= ts for r in keys.ranges)
 
     def least(self, keys: KeySet = ALL_KEYS) -> int:
-        """Return the lowest recovery point of `keys`, or 0 if any key has none."""
+        """Return the latest timestamp up to which the backup has every write to all of `keys`.
+
+        Return 0 if no such timestamp is known for one of the keys.
+        """
         if not keys or keys - self.keys:
             return 0
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
     def annotate(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
-        """Return a backup's key ranges, with the `through` field of each set to its recovery point.
+        """Label each of a backup's key ranges with the timestamp up to which it has every write.
 
-        A range is split if its keys have different recovery points.
+        Return copies of the ranges in `covered`, with that timestamp in their `through` field. A
+        range is split if the timestamp differs among its keys.
         """
         found: list[CoveredKeys] = []
         for each in covered:
-            rest = KeySet((each.keys,))
+            remaining = KeySet((each.keys,))
             for ts, keys in self.parts:
                 own = keys.within(each.keys)
                 found += (replace(each, keys=part, through=ts) for part in own.ranges)
-                rest = rest - own
-            found += (replace(each, keys=part, through=0) for part in rest.ranges)
+                remaining = remaining - own
+            found += (replace(each, keys=part, through=0) for part in remaining.ranges)
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
     def after(self, covered: Iterable[CoveredKeys]) -> RecoveryPoints:
-        """Return the recovery points after one more backup of the chain is restored.
+        """Return up to which timestamp each key has all its writes once the next backup is
+        restored.
 
-        `covered` lists the key ranges that this backup contains.
+        This object describes the backup chain so far. `covered` lists the key ranges that the next
+        backup of the chain contains.
         """
-        by_window: dict[tuple[int, int], list[CoveredKeys]] = {}
+        by_time_range: dict[tuple[int, int], list[CoveredKeys]] = {}
         for each in covered:
             # A range that was compared with the base also has all data that the base was missing.
             start_ts = 0 if each.is_compared else each.start_ts
-            by_window.setdefault((start_ts, each.through or 0), []).append(each)
+            by_time_range.setdefault((start_ts, each.through or 0), []).append(each)
         entries = []
-        for (start_ts, through), own in by_window.items():
+        for (start_ts, through), own in by_time_range.items():
             keys = KeySet.of(each.keys for each in own)
             if start_ts:
                 # There must be no gap between the previous recovery point and this backup's start.
@@ -107,9 +115,10 @@ NOT_COMPLETE = RecoveryPoints()
 
 
 def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:
-    """Infer the recovery point of a backup that does not record one; return 0 if it is unknown.
+    """Infer the timestamp up to which a backup has every write, for backups that do not record it.
 
-    `is_own` says whether bkctl took the backup; backups taken by br never have a report.
+    Return 0 if the timestamp is unknown. `is_own` says whether bkctl took the backup; backups taken
+    by br never have a report.
     """
     if report is None:
         return 0 if is_own else end_ts

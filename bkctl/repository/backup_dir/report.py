@@ -80,8 +80,9 @@ _NEEDED = (
 
 
 class RangeCounts(Struct, frozen=True):
-    """Counts a backup run's planned, saved and failed key ranges, and the
-    Regions that it skipped.
+    """The number of key ranges that a backup run planned, saved and failed to save.
+
+    `skipped` counts the Regions that the run skipped.
     """
 
     total: Count
@@ -104,9 +105,11 @@ class RangeError(Struct, frozen=True):
 
 
 class PartNote(Struct, frozen=True):
-    """The report entry for one store of a backup that several machines took, one store each.
+    """The report entry for one store, in a backup that each TiKV machine took of its own store.
 
-    `pinned_at` is the time of the store's snapshot, in Unix seconds.
+    - `host`: the machine that backed up the store.
+    - `pinned_at`: when the snapshot of the store's files was taken, in Unix seconds.
+    - `ranges`, `files`: the number of key ranges and SST files from this store.
     """
 
     store_id: Count
@@ -136,16 +139,18 @@ class StoreSequence(Struct, frozen=True):
 class Report(Struct, frozen=True):
     """The outcome and statistics of a backup run, as stored in report.json.
 
-    `files` is the number of SST files, and `size` is their stored size in bytes. `total_bytes` and
-    `crc64xor` are the size and checksum of the raw user keys and values. `started_at` is in Unix
-    seconds, or 0 if unknown. `gaps` are key ranges for which no Region was found. `resumed` counts
-    the ranges that earlier runs finished.
+    - `files`, `size`: the number of SST files, and their stored size in bytes.
+    - `total_bytes`, `crc64xor`: the size and checksum of the raw user keys and values.
+    - `started_at`: the start time in Unix seconds, or 0 if unknown.
+    - `gaps`: the key ranges for which no Region was found.
+    - `resumed`: the number of key ranges that earlier, interrupted runs had finished.
+    - `base`: the name of the backup that an incremental backup depends on.
+    - `base_end_ts`, `base_sha256`: that base backup's end timestamp and backupmeta hash.
+    - `note`: why that base backup was chosen. This field is not stored.
+    - `complete_through`: the timestamp up to which no write is missing; None if not recorded.
+    - `backupmeta_sha256`: the hash of backupmeta; empty until the backup is finalized.
 
-    `base`, `base_end_ts` and `base_sha256` are the base backup's name, end timestamp and backupmeta
-    hash. `note` explains why that base was chosen, and is not stored.
-
-    `complete_through` is the timestamp up to which no write is missing, or None if it was not
-    recorded. `backupmeta_sha256` is empty until the backup is finalized.
+    The module docstring describes the other fields.
     """
 
     name: str
@@ -194,15 +199,17 @@ class Report(Struct, frozen=True):
     def store_sequences(self) -> tuple[StoreSequence, ...]:
         """The last RocksDB sequence number of each store at the time of the backup.
 
-        The numbers are also stored separately, because `lineages` is not read when backups are
-        listed.
+        The numbers are part of the recorded RocksDB states (`lineages`). They are also stored
+        separately, because those large records are skipped when backups are listed.
         """
         states = (StoreSequence(e.store_id, e.lineage.last_sequence) for e in self.lineages)
         return tuple(states) or self.sequences
 
     @property
     def is_published(self) -> bool:
-        """Whether the run finalized a backup, either complete or partial."""
+        """Whether the run wrote a backupmeta, which makes the backup usable
+        even if it is partial.
+        """
         return self.status == "ok" or bool(self.backupmeta_sha256)
 
     def to_json_dict(self) -> dict[str, object]:
@@ -291,24 +298,29 @@ class Report(Struct, frozen=True):
 
     @classmethod
     def from_json(cls, data: bytes, source: str) -> Report:
-        """Parse a report; `source` names it in errors. Raise CorruptionError if it is invalid."""
+        """Parse the contents of a backup's report.json, or raise CorruptionError if they are
+        invalid.
+
+        `source` is the name of the file for error messages.
+        """
         return cls.read(ByteStream(read_bytes(data), 0, len(data)), source)
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:
-        """Parse a report from a stream.
+        """Parse a backup's report.json from a stream; `source` names the file in error messages.
 
-        With `figures_only`, long lists are skipped and left empty, because reports with many ranges
-        are large. Do not base decisions on the lists of such a report.
+        With `figures_only`, long lists are skipped and left empty, because reports with many key
+        ranges are large. Do not base decisions on the lists of such a report.
         """
         list_bytes = _SHORT_LIST if figures_only else stream.end
         return read_struct(stream, cls, source, list_bytes, _NEEDED, _nested)
 
 
 def _nested(entry: Any) -> Any:
-    """Move the key range or lineage fields of a report's JSON entry into a nested object.
+    """Reshape one list entry of report.json so that it can be decoded into its Struct.
 
-    report.json stores these fields flat, but the structs that it is decoded into nest them.
+    The JSON stores the fields of a key range or of a store's RocksDB state directly in the entry.
+    The Structs expect them in a nested object, named `keys` or `lineage`.
     """
     if not isinstance(entry, dict):
         return entry

@@ -25,7 +25,10 @@ def format_time(unix_seconds: float) -> str:
 
 
 def written(entry: object) -> dict[str, object]:
-    """Convert a report list entry to a flat JSON object, with bytes in upper-case hexadecimal."""
+    """Convert a Struct to the flat JSON object that represents it in a list of report.json.
+
+    Bytes are written in upper-case hexadecimal.
+    """
     fields = to_builtins(entry, builtin_types=(bytes,))
     return {
         name: value.hex().upper() if isinstance(value, bytes) else value
@@ -40,7 +43,7 @@ def _time(text: object) -> float:
         raise ValueError("Expected a time as an RFC 3339 string")
     time = datetime.fromisoformat(text.replace("Z", "+00:00"))
     if time.tzinfo is None:
-        raise ValueError("a time in the report has no time zone")
+        raise ValueError("a time in the backup's report.json has no time zone")
     try:
         # Some times near the limits of the calendar cannot be represented in UTC.
         return datetime.fromtimestamp(time.timestamp(), timezone.utc).timestamp()

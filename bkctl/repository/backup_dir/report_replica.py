@@ -14,12 +14,14 @@ from bkctl.codec.json_struct import Count
 
 
 class ReplicaNote(Struct, frozen=True):
-    """The report entry that says how up to date the backed-up replica of a Region was.
+    """The entry of a backup report that says how up to date the backed-up replica of a Region was.
 
-    `replica` is `complete`, `unknown` or `behind`. `role` is the peer's role, such as voter or
-    learner. Raft log entries up to index `applied` are in the backup, and entries up to index
-    `commit` are known to be committed. `above` counts the entries after `applied`. If the replica
-    was selected among several, `store_id` is its store and `why` is the reason for the choice.
+    - `replica`: whether it had every acknowledged write: `complete`, `unknown` or `behind`.
+    - `role`: the peer's Raft role, such as voter or learner.
+    - `applied`: the index of the last Raft log entry that is in the backup.
+    - `commit`: the index of the last Raft log entry that is known to be committed.
+    - `above`: the number of Raft log entries after `applied`.
+    - `store_id`, `why`: if several replicas were available, which was selected and why.
     """
 
     region_id: Count

@@ -48,12 +48,15 @@ class ScopedTable(Struct, frozen=True, gc=False, cache_hash=True):
 
 
 class DdlEffects(Struct, frozen=True):
-    """The tables and partitions affected by DDL jobs during an incremental backup's time range.
+    """The tables and partitions affected by DDL jobs between an incremental backup and its base.
 
-    Each field is a set of table or partition IDs. `created` IDs were allocated after the base
-    backup. `exchanged` tables already had rows when EXCHANGE PARTITION made them a partition.
-    `incomplete_rows` and `incomplete_indexes` were being backfilled while the base backup was
-    taken, so neither backup has the backfill's first writes.
+    Each field is a set of table or partition IDs:
+
+    - `created`: allocated after the base backup, so they need no data from it.
+    - `exchanged`: tables that already had rows when EXCHANGE PARTITION made them a partition.
+    - `incomplete_rows`: their rows were being backfilled while the base backup was taken, so
+      neither backup has the backfill's first writes.
+    - `incomplete_indexes`: the same for a backfill of their indexes.
     """
 
     created: frozenset[int] = frozenset()
@@ -63,7 +66,11 @@ class DdlEffects(Struct, frozen=True):
 
 
 class TableScope(Struct, frozen=True, cache_hash=True):
-    """The databases (sorted) and the tables (by ID) of a backup that br took."""
+    """The databases and tables that a backup taken by br contains.
+
+    `databases` are sorted by name, and `tables` by ID. For an incremental backup, `ddl` says how
+    DDL jobs changed the tables since the previous backup.
+    """
 
     databases: tuple[str, ...] = ()
     tables: tuple[ScopedTable, ...] = ()
@@ -85,9 +92,10 @@ class TableScope(Struct, frozen=True, cache_hash=True):
         return frozenset(each for table in self.tables for each in table.physical_ids)
 
     def tables_not_in(self, other: TableScope) -> list[ScopedTable]:
-        """Return the tables that `other` does not have, neither by ID nor by name.
+        """Return the tables of this backup that another backup does not have, by ID or by name.
 
-        RENAME TABLE keeps the ID of a table, and TRUNCATE TABLE keeps its name.
+        Both are compared, because RENAME TABLE keeps only the ID of a table, and TRUNCATE TABLE
+        keeps only its name.
         """
         different = set(self.tables).difference(other.tables)
         if not different:
@@ -109,9 +117,10 @@ class TableScope(Struct, frozen=True, cache_hash=True):
         return [table for table in self.tables if table.id not in created and not table.is_system]
 
     def can_follow(self, base: TableScope) -> bool:
-        """Return whether `base` has the databases that this incremental backup needs from a base.
+        """Return whether this incremental backup could be restored on top of the backup `base`.
 
-        Individual tables may still be missing from `base`. That is checked separately.
+        Only the databases are compared. Whether individual tables are missing from `base` is
+        checked separately.
         """
         ids, needed = base.physical_ids, self.tables_needing_base()
         found = base.database_keys | {table.database.lower() for table in needed if table.id in ids}

@@ -44,8 +44,9 @@ def backup_start_ts(head: backup_pb2.BackupMeta) -> int:
 def least_br(layout: str, *, has_bare_database: bool) -> str:
     """Return the oldest br version that can read a backup, or "" if all versions can.
 
-    Older versions fail on a database without tables, because they try to parse its empty table
-    JSON.
+    `layout` is the kind of backup: `raw`, `txn`, `full` (TiDB tables) or `none`.
+    `has_bare_database` means that the backup has a database without tables. Older br versions fail
+    on such a database, because they try to parse its empty table JSON.
     """
     return _READS_BARE_DATABASES if layout == FULL and has_bare_database else ""
 
@@ -53,9 +54,10 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
 def describe_br_reader(
     layout: str, api_version: int, *, is_encrypted: bool, least: str = ""
 ) -> str:
-    """Return a phrase that names the br command that can restore a backup of this layout.
+    """Return a phrase that names the br command that can restore a backup, like "br restore raw".
 
-    `least` is the oldest br version that can read the backup, or "" if all versions can.
+    `layout` is the kind of backup: `raw`, `txn`, `full` (TiDB tables) or `none`. `least` is the
+    oldest br version that can read the backup, or "" if all versions can.
     """
     # br expects backupmeta to be encrypted too, and computes wrong Regions for API V2 RawKV data.
     is_tricky = is_encrypted or (layout == RAW and api_version == API_V2)

@@ -27,10 +27,10 @@ class KeyRange(Struct, frozen=True):
 class CoveredKeys(Struct, frozen=True, omit_defaults=True):
     """A key range that a backup contains, with the time range of its data.
 
-    The backup has the changes after the TSO `start_ts`, or all data if that is 0. With
-    `is_compared`, the backup has every difference from its base backup, regardless of timestamp.
-    `through` is the TSO up to which no write is missing. It is 0 if unknown, and None if it was not
-    recorded.
+    - `start_ts`: the backup has the changes after this TSO, or all data if it is 0.
+    - `through`: the TSO up to which no write is missing; 0 if unknown, None if not recorded.
+    - `is_compared`: the changes were found by comparing the store with the previous backup,
+      so the backup has every difference, regardless of its timestamp.
     """
 
     keys: KeyRange
@@ -63,7 +63,7 @@ class UncoveredKeys(Struct, frozen=True):
 
 
 class KeySet(Struct, frozen=True):
-    """A set of raw user keys."""
+    """A set of raw user keys, stored as sorted key ranges that neither overlap nor touch."""
 
     ranges: tuple[KeyRange, ...]
 
@@ -116,12 +116,15 @@ class KeySet(Struct, frozen=True):
 
     def __str__(self) -> str:
         """Format the first few ranges for a one-line message."""
-        shown = [f"[{_shown(r.start_key)}, {_shown(r.end_key)})" for r in self.ranges[:_SHOWN]]
-        more = len(self.ranges) - len(shown)
-        return ", ".join(shown) + (f" and {more} more" if more else "")
+        formatted = [
+            f"[{_format_key(r.start_key)}, {_format_key(r.end_key)})"
+            for r in self.ranges[:_MAX_FORMATTED_RANGES]
+        ]
+        more = len(self.ranges) - len(formatted)
+        return ", ".join(formatted) + (f" and {more} more" if more else "")
 
 
-_SHOWN = 3
+_MAX_FORMATTED_RANGES = 3
 ALL_KEYS = KeySet((KeyRange(b"", b""),))
 NO_KEYS = KeySet(())
 
@@ -134,7 +137,7 @@ def _range_start(keys: KeyRange) -> bytes:
     return keys.start_key
 
 
-def _shown(raw_key: bytes) -> str:
+def _format_key(raw_key: bytes) -> str:
     text = raw_key.hex().upper()
     return text if len(text) <= 40 else f"{text[:38]}…"
 
@@ -171,9 +174,9 @@ def _without(intervals: Iterable[_Interval], holes: KeySet) -> Iterator[_Interva
     """Yield the sorted, disjoint `intervals` with the keys in `holes` removed."""
     cuts = list(_intervals(holes.ranges))
     first = 0
-    for begin, end in intervals:
-        start: bytes | None = begin
-        while first < len(cuts) and _ends_at_or_before(cuts[first][1], begin):
+    for interval_start, end in intervals:
+        start: bytes | None = interval_start
+        while first < len(cuts) and _ends_at_or_before(cuts[first][1], interval_start):
             first += 1
         number = first
         while start is not None and number < len(cuts):

@@ -59,13 +59,14 @@ ANY_TIME = 1
 class BackupFile(Struct, frozen=True):
     """The backupmeta entry that describes one SST file of a backup.
 
-    Keys are raw user keys, and versions are TSO timestamps. `size` is the file size in bytes, or 0
-    if it was not recorded. `total_kvs`, `total_bytes` and `crc64xor` are computed as br computes
-    them. Some br versions leave `crc64xor` at 0.
-
-    `cipher_iv` is the IV of an encrypted file. TiKV also records unused IVs, which
-    `bkctl.repository.backup_dir.encryption` clears. `content` is an optional digest of the file's
-    RawKV data, excluding timestamps.
+    - `start_key`, `end_key`: the file's key range, as raw user keys.
+    - `start_version`, `end_version`: the file's time range, as TSO timestamps.
+    - `size`: the file size in bytes, or 0 if it was not recorded.
+    - `total_kvs`, `total_bytes`, `crc64xor`: the count, size and checksum of the key-value
+      pairs, computed as br computes them. Some br versions leave `crc64xor` at 0.
+    - `cipher_iv`: the IV of an encrypted file. TiKV also records unused IVs, which
+      `bkctl.repository.backup_dir.encryption` clears.
+    - `content`: an optional digest of the file's RawKV data, excluding timestamps.
     """
 
     name: str
@@ -116,12 +117,12 @@ class RawRange(Struct, frozen=True):
 class BackupMeta(Struct, frozen=True):
     """The metadata of a backup, as stored in its backupmeta file.
 
-    The backup has the changes in `(start_version, end_version]`, which are TSO timestamps.
-    `backup_size` is in bytes, or 0 if it was not recorded. `tables` has the TiDB table schemas for
-    br, or is None. `is_partial` means that keys are missing because the store was corrupt.
-
-    `cluster_version` and `br_version` are free text that may have several lines, and must be
-    escaped before display.
+    - `start_version`, `end_version`: TSOs; the backup has the changes in `(start, end]`.
+    - `backup_size`: the size in bytes, or 0 if it was not recorded.
+    - `tables`: the TiDB table schemas that br needs for a restore, or None.
+    - `is_partial`: keys are missing because the store was corrupt.
+    - `cluster_version`, `br_version`: free text that may have several lines, and must be
+      escaped before display.
     """
 
     cluster_id: int
@@ -193,9 +194,10 @@ def file_message(file: BackupFile) -> backup_pb2.File:
 
 
 def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = None) -> BackupMeta:
-    """Parse a backupmeta of version 0 or 1; `source` names it in errors.
+    """Parse the bytes of a backupmeta file, in format version 0 or 1.
 
-    `read_object` reads an index file of version 1 by name, and its errors propagate. Raise
+    `source` is the name of the file for error messages. Version 1 may spread the metadata over
+    additional files; the callback `read_object` reads one by name, and its errors propagate. Raise
     CorruptionError if the metadata is invalid.
     """
 
@@ -219,10 +221,12 @@ def read_meta(
     open_object: OpenObject,
     most: Callable[[], int] = lambda: MAX_FILES,
 ) -> BackupMeta:
-    """Parse a backupmeta file and its index files into a BackupMeta.
+    """Parse a backupmeta file and the additional metadata files that it refers to.
 
-    `open_object` opens an index file by name. `most` returns the largest plausible number of SST
-    files, and is called only for very large backups.
+    - `source`: the name of the file for error messages.
+    - `open_object`: a callback that opens an additional metadata file by name.
+    - `most`: a callback that returns the largest plausible number of SST files, above which
+      the metadata is rejected as corrupt. It is called only for very large backups.
     """
     contents = _Contents(most)
     return contents.of(walk_meta(stored, source, contents, open_object))
@@ -260,7 +264,8 @@ class _Contents:
                 sha256=file.sha256,
                 start_key=file.start_key,
                 end_key=file.end_key,
-                # An empty time range marks a full backup of early br versions; see `start_of`.
+                # An empty time range marks a full backup of early br versions; see
+                # `backup_start_ts`.
                 start_version=0 if is_empty else file.start_version,
                 end_version=file.end_version,
                 crc64xor=file.crc64xor,

@@ -83,8 +83,10 @@ def check_backup_name(name: str) -> None:
     """Raise UsageError unless `name` is a valid directory name on every kind of storage."""
     problem = _backup_name_problem(name)
     if problem:
-        shown = name if len(name) <= 80 else name[:77] + "..."
-        raise UsageError(f"backup name {shown!a} {problem}; use letters, digits, '.', '-' and '_'")
+        shortened = name if len(name) <= 80 else name[:77] + "..."
+        raise UsageError(
+            f"backup name {shortened!a} {problem}; use letters, digits, '.', '-' and '_'"
+        )
 
 
 def _backup_name_problem(name: str) -> str:

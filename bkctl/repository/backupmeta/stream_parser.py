@@ -44,10 +44,13 @@ _LATEST_SCHEMA_VERSION = 1
 
 
 class Sink(Protocol):
-    """Receives the entries of a backupmeta, and may reject them by raising CorruptionError."""
+    """The interface to which the backupmeta parser passes each entry as it reads the file.
+
+    A method may reject an entry by raising CorruptionError.
+    """
 
     def is_new(self, name: str) -> bool:
-        """Record the name of a data or index file, and return whether it is new."""
+        """Remember a file name that the metadata lists; return False if it was listed before."""
 
     def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
         """Receive the validated backupmeta entry of one SST file.
@@ -57,12 +60,13 @@ class Sink(Protocol):
         """
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
-        """Receive a validated RawKV range."""
+        """Receive a key range that backupmeta records for a RawKV backup, after validation."""
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        """Receive the entry that names one metadata index file of the backup.
+        """Receive the backupmeta entry of an additional file that holds part of the metadata.
 
-        The parser does not open the index files that hold schemas or DDL jobs.
+        `index` is the protobuf field number of the backupmeta index that lists the file. The parser
+        does not open the files that hold schemas or DDL jobs.
         """
 
     def add_schema(self, entry: SchemaEntry) -> None:
@@ -144,9 +148,9 @@ class _Walk:
             )
         if message.backup_schema_version > _LATEST_SCHEMA_VERSION:
             raise CorruptionError(
-                f"{self._source}: the backup requires support for schema version "
-                f"{message.backup_schema_version}, but bkctl supports only up to "
-                f"{_LATEST_SCHEMA_VERSION}"
+                f"{self._source}: cannot read the backup metadata: the backup requires support "
+                f"for schema version {message.backup_schema_version}, but bkctl supports only up "
+                f"to {_LATEST_SCHEMA_VERSION}; it was probably written by a newer br"
             )
         if message.mode != backup_pb2.SCAN:
             raise self._file_mode_error()

@@ -44,13 +44,14 @@ class IndexObject(Struct, frozen=True):
 class TableNotes(Struct, frozen=True):
     """The part of a backup's metadata that br needs to restore TiDB tables.
 
-    `schemas` are the table schemas as encoded protobuf messages. Schemas beyond a size limit are in
-    the metadata files `schema_objects` instead. `policies` are the placement policies as JSON.
-    `new_collations` is "True" or "False", as in mysql.tidb.
-
-    `beside` names the SST files that hold no table data, which are hidden from br. `file_objects`
-    and `beside_objects` are the metadata files, if any, that list SST files. `ddl_objects` are the
-    metadata files with the DDL jobs of an incremental backup taken by br.
+    - `schemas`: the table schemas in backupmeta itself, as encoded protobuf messages.
+    - `schema_objects`: the additional metadata files that hold the schemas if they are large.
+    - `beside`: the names of the SST files that hold no table data, which are hidden from br.
+    - `file_objects`: the additional metadata files, if any, that list SST files of tables.
+    - `beside_objects`: the additional metadata files, if any, that list the hidden SST files.
+    - `ddl_objects`: the metadata files with the DDL jobs of an incremental backup taken by br.
+    - `policies`: the placement policies, as JSON.
+    - `new_collations`: whether new collations are enabled, "True" or "False" as in mysql.tidb.
     """
 
     schemas: tuple[bytes, ...] = ()
@@ -64,7 +65,9 @@ class TableNotes(Struct, frozen=True):
 
     @property
     def unopened(self) -> tuple[IndexObject, ...]:
-        """The schema and DDL index files, which are not read when backupmeta is loaded."""
+        """The metadata files with schemas or DDL jobs, which are not read when backupmeta is
+        loaded.
+        """
         return (*self.schema_objects, *self.ddl_objects)
 
 
@@ -73,7 +76,7 @@ Write = Callable[[str, bytes], None]
 
 
 class MetaWriter:
-    """Writes metadata entries to index files when they are too large for backupmeta."""
+    """Writes the lists of SST files and schemas to separate files if they outgrow backupmeta."""
 
     def __init__(self, write: Write, limit: int = MAX_INLINE_BYTES) -> None:
         self._write, self._limit = write, limit
@@ -87,9 +90,10 @@ class MetaWriter:
         return MetaEntries(self, kind)
 
     def put(self, kind: str, node: backup_pb2.MetaFile) -> IndexObject:
-        """Write a metadata index file, and return its name, SHA-256 and size.
+        """Write one additional metadata file of a backup, and return its name, SHA-256 and size.
 
-        As in br, index files of all kinds are numbered in one sequence.
+        `node` is the contents, and `kind` (`datafile` or `schema`) becomes part of the file name.
+        As in br, the files of all kinds are numbered in one sequence.
         """
         data = node.SerializeToString(deterministic=True)
         name = f"backupmeta.{kind}.{len(self.names) + 1:09d}"
@@ -99,7 +103,7 @@ class MetaWriter:
 
     @property
     def limit(self) -> int:
-        """The size in bytes up to which entries of one kind are stored in backupmeta itself."""
+        """The size in bytes up to which the SST file list, or the schemas, stay in backupmeta."""
         return self._limit
 
 
@@ -124,7 +128,10 @@ class MetaEntries:
             self._flush()
 
     def close(self) -> None:
-        """Write the remaining entries to an index file, unless all entries fit inline."""
+        """Finish the list of entries, writing those still in memory to a last metadata file.
+
+        Nothing is written if the entire list is small enough to be stored in backupmeta itself.
+        """
         if self.objects and self.left:
             self._flush()
 
@@ -140,7 +147,10 @@ class MetaEntries:
 
 
 def fill_notes(message: backup_pb2.BackupMeta, notes: TableNotes) -> None:
-    """Add the schemas, policies and index entries of `notes` to a backupmeta message."""
+    """Add the TiDB table metadata `notes` to a backupmeta protobuf message.
+
+    This adds the schemas, the placement policies and the references to additional metadata files.
+    """
     message.version = 1
     message.new_collations_enabled = notes.new_collations
     for policy in notes.policies:

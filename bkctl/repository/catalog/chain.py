@@ -24,7 +24,11 @@ from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSum
 
 
 class ChainNode(Struct, frozen=True):
-    """A backup in a tree of backup chains; `children` are based on it, oldest first."""
+    """A node in the dependency tree of backups.
+
+    `children` are the incremental backups taken on top of `backup`, oldest first. `is_orphan` means
+    that an earlier backup that `backup` depends on is missing.
+    """
 
     backup: BackupSummary
     is_orphan: bool
@@ -58,7 +62,10 @@ class Chains:
             self._orphans.add(backup.name)
 
     def find_base(self, backup: BackupSummary) -> BackupSummary | None:
-        """Return the base backup of a finished or unfinished backup, or None if it has none."""
+        """Search the repository for the backup on top of which an incremental backup was taken.
+
+        `backup` may be unfinished. Return None if it is a full backup or if its base is missing.
+        """
         facts = backup.facts
         if facts.kind != "incr":
             return None
@@ -78,10 +85,12 @@ class Chains:
     def _preference(
         self, base: BackupSummary, named: str = ""
     ) -> tuple[bool, bool, bool, bool, float, bool, str]:
-        """Return a sort key for choosing among several candidates for a backup's base.
+        """Return a sort key for choosing which of several backups an incremental backup depends on.
 
-        A complete backup with an intact, short chain is preferred. Among copies of one backup, the
-        one that was recorded as the base is preferred, because another copy may have missing files.
+        `base` is the candidate, and `named` is the name that the incremental backup recorded for
+        its base. A complete backup with an intact, short chain is preferred. Among copies of one
+        backup, the one with the recorded name is preferred, because another copy may have missing
+        files.
         """
         return (
             base.is_complete,
@@ -120,7 +129,10 @@ class Chains:
         return backup.name in self._orphans
 
     def base_of(self, backup: BackupSummary) -> BackupSummary | None:
-        """Return the base backup of `backup`, or None if the base is missing or none is needed."""
+        """Return the backup that an incremental backup directly depends on.
+
+        Return None for a full backup, or if the base backup is missing.
+        """
         return self._bases.get(backup.name)
 
     def chain_of(self, backup: BackupSummary) -> list[BackupSummary]:
@@ -144,7 +156,10 @@ class Chains:
         return chain
 
     def ancestry(self, backup: BackupSummary | None) -> Iterator[BackupSummary]:
-        """Yield `backup` and those of its base backups that exist, newest first."""
+        """Yield `backup`, then the backup that it depends on, and so on back to the full backup.
+
+        The sequence ends early if a backup is missing.
+        """
         while backup is not None:
             yield backup
             backup = self._bases.get(backup.name)
@@ -175,8 +190,9 @@ class Chains:
     ) -> BackupSummary:
         """Return the finished backup called `name`, or the newest complete backup for `latest`.
 
-        Raise UsageError if there is no such backup or it is unfinished. The options are those of
-        `look_up`.
+        For `latest`, `store_id` limits the choice to one store, and `prefer_whole` prefers backups
+        that were taken without key limits or `--filter`. Raise UsageError if there is no such
+        backup or it is unfinished.
         """
         backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
         if backup.state is BackupState.UNFINISHED:
@@ -197,9 +213,10 @@ class Chains:
     def find_at(
         self, ts: int, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """Return the newest complete backup that ends at or before `ts`, or raise UsageError.
+        """Return the newest complete backup that ends at or before the TSO `ts`.
 
-        See `look_up` for `prefer_whole` and `store_id`.
+        `store_id` limits the choice to one store, and `prefer_whole` prefers backups that were
+        taken without key limits or `--filter`. Raise UsageError if there is no such backup.
         """
         complete = self._complete(store_id)
         not_after = [backup for backup in complete if (backup.facts.end_ts or 0) <= ts]
@@ -232,18 +249,22 @@ class Chains:
     def _complete(self, store_id: int | None) -> list[BackupSummary]:
         complete = [backup for backup in self._by_name.values() if backup.is_whole]
         if not complete:
-            problem = f"{self._where}: the repository has no complete backup"
             partial = [name for name, backup in self._by_name.items() if backup.is_complete]
             if partial:
                 raise UsageError(
-                    f"{problem} except {partial[-1]}, which is partial; specify it by name to use "
-                    "it"
+                    f"{self._where}: the repository has no complete backup except {partial[-1]}, "
+                    "which is partial; specify it by name to use it"
                 )
             for backup in self._by_name.values():
                 check_has_snapshot(self._where, backup)
                 if backup.state is BackupState.DAMAGED:
-                    raise DamagedBackupError(f"{problem}; backup {backup.name} is corrupt")
-            raise UsageError(f"{problem}; check the repository URL")
+                    raise DamagedBackupError(
+                        f"{self._where}: the repository has no complete backup; backup "
+                        f"{backup.name} is corrupt"
+                    )
+            raise UsageError(
+                f"{self._where}: the repository has no complete backup; check the repository URL"
+            )
         return complete if store_id is None else self._of_store(complete, store_id)
 
     def _of_store(self, backups: list[BackupSummary], store_id: int) -> list[BackupSummary]:
@@ -270,11 +291,11 @@ class Chains:
         stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
         known = sorted((cluster, store) for cluster, store in stores if cluster and store)
         if len(known) > 1:
-            shown = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])
+            store_list = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])
             by_store = "with --store-id, or " if len({store for _, store in known}) > 1 else ""
             raise UsageError(
                 f"{self._where}: cannot choose the latest backup: the repository has backups of "
-                f"several stores ({shown}); choose one {by_store}by its name"
+                f"several stores ({store_list}); choose one {by_store}by its name"
             )
         newest = max(backups, key=self._order)
         check_unambiguous(self._where, newest, backups)
@@ -288,7 +309,9 @@ def check_has_snapshot(where: str, backup: BackupSummary) -> None:
     cannot be decrypted.
     """
     if backup.state is BackupState.ENCRYPTED:
-        raise UsageError(f"{where}: backup {backup.name} is {backup.remark}")
+        raise UsageError(
+            f"{where}: cannot read the backup metadata: backup {backup.name} is {backup.remark}"
+        )
     if backup.state is BackupState.LOG:
         raise UsageError(
             f"{where}: {backup.name} is a br log backup, which contains only changes. Apply it "
@@ -299,7 +322,9 @@ def check_has_snapshot(where: str, backup: BackupSummary) -> None:
 def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
     """Return a sort key for how well a candidate base backup matches an incremental backup.
 
-    A candidate ranks higher if it is missing fewer tables, and then if it has the same scope.
+    `base` describes the candidate, and `facts` the incremental backup. A candidate ranks higher if
+    it is missing fewer of the needed tables, and then if it was taken of the same databases or with
+    the same table filters.
     """
     tables, theirs = facts.br_tables, base.br_tables
     if tables is None:
@@ -327,9 +352,10 @@ def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
 
 
 def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
-    """Return whether `base` could be the base of `backup`, judging by which data each one has.
+    """Return whether the incremental backup `backup` could have been taken on top of `base`.
 
-    The caller has already checked that `base` ends at the timestamp where `backup` starts.
+    `base` must be finished, not partial, older, and of the same cluster, store and keys. The caller
+    has already checked that it ends at the timestamp where `backup` starts.
     """
     one, other = base.facts, backup.facts
     return (
@@ -348,8 +374,8 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
     """Return whether `base` is the backup that an incremental backup recorded as its base.
 
-    A backup that was merged from the recorded base also matches. A different backup that reuses the
-    name does not.
+    `facts` describes the incremental backup. A backup that was merged from the recorded base also
+    matches. A different backup that reuses the name does not.
     """
     own = base.facts
     if facts.base not in (base.name, *own.same_as):
@@ -363,7 +389,8 @@ def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
 
 
 def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
-    """Return whether `base` is older than the backup that `facts` describes.
+    """Return whether a candidate base backup is older than the incremental backup `facts`
+    describes.
 
     Requiring this of every base backup prevents cycles in a backup chain.
     """

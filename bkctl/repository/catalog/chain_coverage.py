@@ -46,15 +46,16 @@ _NO_REPORT = "its report.json, which records the covered keys, is missing"
 
 
 class ChainLink(Struct, frozen=True):
-    """The key ranges that one backup contributes to its backup chain.
+    """The key ranges that one backup contributes to a chain of full and incremental backups.
 
-    `window` is the keys that were requested, and `covered` lists the ranges that were backed up.
-    `lineages` and `contents` record store states and data digests, which later backups use to
-    detect changes.
-
-    `is_of_tables` marks a table backup taken by br, whose `window` is the keys of its tables. Each
-    entry of `possibly_new` pairs the keys of a table with the keys of those of its partitions that
-    may be newer than the base backup.
+    - `window`: the keys that were requested; for a br table backup, the keys of its tables.
+    - `covered`: the key ranges that were backed up.
+    - `uncovered`: the requested key ranges that were not backed up.
+    - `lineages`, `contents`: the stores' RocksDB states and the digests of the data, which
+      later backups use to detect changes.
+    - `is_of_tables`: this is a table backup taken by br.
+    - `possibly_new`: pairs of a table's keys and the keys of those of its partitions that may
+      have been created after the previous backup.
     """
 
     name: str
@@ -80,9 +81,10 @@ class ChainLink(Struct, frozen=True):
 class Hole(Struct, frozen=True):
     """A set of keys that a backup chain cannot restore, because one backup left them out.
 
-    `lacking` names that backup. `other` names a backup that has files for these keys: either an
-    older one with stale data, or a newer one with only changes. `what` describes the keys and the
-    reason.
+    - `lacking`: the name of the backup that left the keys out.
+    - `other`: the name of a backup that has files for these keys: either an older one with
+      stale data, or a newer one with only changes.
+    - `what`: a phrase for messages that describes the keys and why they were left out.
     """
 
     keys: KeySet
@@ -100,13 +102,12 @@ class Hole(Struct, frozen=True):
 class ChainCoverage(Struct, frozen=True):
     """Describes which keys a backup chain can restore, and from which of its backups.
 
-    `complete_keys` can be restored as of the chain's end timestamp. `usable` has one key set per
-    backup: the keys to read from that backup. `holes` are keys that one backup left out, and
-    `uncovered` are requested keys that no backup has. `through` gives the timestamp up to which
-    each key has all its writes.
-
-    `scope` is all keys, unless br took the last backup. In that case it is the keys of that
-    backup's tables.
+    - `complete_keys`: the keys that can be restored as of the chain's end timestamp.
+    - `usable`: for each backup, oldest first, the keys to read from that backup.
+    - `holes`: the keys that cannot be restored because one backup left them out.
+    - `uncovered`: the requested keys that no backup has.
+    - `through`: for each key, the timestamp up to which the chain has all its writes.
+    - `scope`: all keys; or, if br took the last backup, the keys of that backup's tables.
     """
 
     complete_keys: KeySet
@@ -120,10 +121,10 @@ class ChainCoverage(Struct, frozen=True):
 def link_of(
     backup_dir: BackupDir, meta: BackupMeta, report: Report | None, window: KeyRange | None
 ) -> ChainLink:
-    """Return the key ranges that one backup contributes to its backup chain.
+    """Determine from a backup's metadata and report which key ranges it contains.
 
-    `window` is the requested key range, or None for all keys. Raise StorageError if the storage
-    fails.
+    `window` is the key range that the backup was asked to cover, or None for all keys. Raise
+    StorageError if the storage fails.
     """
     name = backup_dir.name
     if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
@@ -160,18 +161,18 @@ def link_of(
 
 
 def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
-    """Return the key ranges that a br table backup contributes to its backup chain."""
+    """Determine the key ranges of a table backup taken by br, from its list of tables `scope`."""
     first_key = meta.files[0].start_key if meta.files else b""
     in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
-    keys_of = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
+    table_keys = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
     ids, ddl = scope.physical_ids, scope.ddl
-    window = keys_of(ids) | KeySet.of(file.keys for file in meta.files)
-    incomplete = keys_of(ids & ddl.incomplete_rows) | KeySet.of(
+    window = table_keys(ids) | KeySet.of(file.keys for file in meta.files)
+    incomplete = table_keys(ids & ddl.incomplete_rows) | KeySet.of(
         KeyRange(keys.start_key + b"_i", keys.start_key + b"_j")
         for each in ids & ddl.incomplete_indexes
-        for keys in keys_of((each,)).ranges
+        for keys in table_keys((each,)).ranges
     )
-    new = keys_of(ids & ddl.created) - incomplete
+    new = table_keys(ids & ddl.created) - incomplete
     parts = ((new, 0), (window - incomplete - new, meta.start_version))
     covered = tuple(
         CoveredKeys(keys, start_ts, meta.end_version)
@@ -179,9 +180,9 @@ def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink
         for keys in own.ranges
     )
     # An upgrade of TiDB creates system tables without a DDL job.
-    system = keys_of(table.id for table in scope.tables if table.is_system)
+    system = table_keys(table.id for table in scope.tables if table.is_system)
     partitions = (
-        (keys_of((table.id,)), keys_of(set(table.partition_ids) - ddl.exchanged))
+        (table_keys((table.id,)), table_keys(set(table.partition_ids) - ddl.exchanged))
         for table in scope.tables
         if table.partition_ids
     )
@@ -200,10 +201,13 @@ def _is_own(meta: BackupMeta) -> bool:
 
 
 class ChainSoFar(Struct, frozen=True):
-    """The running result while computing which keys a backup chain can restore, backup by backup.
+    """The keys that the first backups of a chain can restore, accumulated one backup at a time.
 
-    `last` is the most recently added backup. `known` are the keys for which the chain has any data.
-    `all_holes` are all gaps found so far, including those that a later backup filled.
+    - `last`: the most recently added backup.
+    - `complete_keys`: the keys that can be restored as of that backup's end timestamp.
+    - `known`: the keys for which the backups have any data.
+    - `all_holes`: all keys that a backup left out, even if a later backup has them in full.
+    - `through`: for each key, the timestamp up to which the backups have all its writes.
     """
 
     last: ChainLink | None = None
@@ -213,7 +217,7 @@ class ChainSoFar(Struct, frozen=True):
     through: RecoveryPoints = NOT_COMPLETE
 
     def with_link(self, link: ChainLink) -> ChainSoFar:
-        """Return a copy of this result that includes the next backup of the chain."""
+        """Return the restorable keys after adding `link`, the next backup of the chain."""
         if link.is_of_tables:
             return self._within(link.window)._add_link(self._with_new_partitions(link))
         return self._add_link(link)
@@ -232,16 +236,17 @@ class ChainSoFar(Struct, frozen=True):
         return ChainSoFar(link, complete_keys, known, holes, self.through.after(link.covered))
 
     def _within(self, keys: KeySet) -> ChainSoFar:
-        """Return a copy of this result that is limited to `keys`."""
+        """Return a copy in which the restorable, known and missing keys are limited to `keys`."""
         holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
         return replace(
             self, complete_keys=self.complete_keys & keys, known=self.known & keys, all_holes=holes
         )
 
     def _with_new_partitions(self, link: ChainLink) -> ChainLink:
-        """Return `link` with the keys of newly added table partitions marked as fully backed up.
+        """Mark newly added table partitions as fully backed up in the incremental backup `link`.
 
-        A partition that was added after the base backup needs no data from earlier backups.
+        A partition that was added after the previous backup needs no data from earlier backups.
+        Return the updated copy of `link`.
         """
         candidates = KeySet.of(
             keys
@@ -261,7 +266,7 @@ class ChainSoFar(Struct, frozen=True):
 
     @property
     def holes(self) -> tuple[Hole, ...]:
-        """The gaps in the backup chain that no later backup has filled."""
+        """The keys that one backup of the chain left out, and that no later backup has in full."""
         return tuple(
             replace(each, keys=left)
             for each in self.all_holes
@@ -290,12 +295,12 @@ def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     )
 
 
-def _create_hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
-    for each in lacking.uncovered:
+def _create_hole(keys: KeySet, omitting_backup: ChainLink, other: ChainLink) -> Hole:
+    for each in omitting_backup.uncovered:
         if KeySet((each.keys,)) & keys:
             what = f"region {each.region_id}" if each.region_id else _format_keys(each.keys)
-            return Hole(keys, lacking.name, other.name, f"{what} ({each.reason})")
-    return Hole(keys, lacking.name, other.name, _format_keys(keys.ranges[0]))
+            return Hole(keys, omitting_backup.name, other.name, f"{what} ({each.reason})")
+    return Hole(keys, omitting_backup.name, other.name, _format_keys(keys.ranges[0]))
 
 
 def _format_keys(keys: KeyRange) -> str:

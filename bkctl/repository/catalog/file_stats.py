@@ -141,7 +141,7 @@ def total_by_region(files: Iterable[BackupFile]) -> list[RegionTotals]:
 
 
 def _joined(one: KeyRange, other: KeyRange) -> KeyRange:
-    """Return the smallest key range that contains both; an empty end key is unbounded."""
+    """Return the smallest key range that contains two key ranges; an empty end key is unbounded."""
     unbounded = not one.end_key or not other.end_key
     return KeyRange(
         min(one.start_key, other.start_key), b"" if unbounded else max(one.end_key, other.end_key)

@@ -31,8 +31,9 @@ def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
 
 
 def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
-    """Filter out br's backups of selected databases or tables if a cluster-wide
-    backup is present.
+    """Exclude br's backups of selected databases or tables, if a backup of all data is available.
+
+    This keeps `latest` from choosing a backup of one database over a backup of the cluster.
     """
     if not any(backup.facts.scope.is_unlimited for backup in backups):
         return backups
@@ -40,9 +41,9 @@ def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
 
 
 def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[BackupSummary]) -> None:
-    """Raise UsageError if `latest` is ambiguous because br backups are of unrelated databases.
+    """Raise UsageError if the backup name `latest` is ambiguous among backups taken by br.
 
-    That is the case if `newest` has no database in common with one of the `others`.
+    That is the case if the newest backup has no database in common with one of the `others`.
     """
     tables = newest.facts.scope.tables
     if tables is None or tables.is_cluster:
@@ -60,10 +61,11 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
 
 
 def scope_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
-    """Yield warnings about backups that contain different tables or keys than `chosen`.
+    """Yield warnings that the automatically chosen backup may not have the data the user expects.
 
-    One warning names a newer backup that has only some of the data. Another names a backup that may
-    have data that `chosen` does not have.
+    `oldest_first` are all backups that could have been chosen. One warning names a newer backup
+    that has only some of the tables or keys. Another names a backup that may have data that
+    `chosen` does not have.
     """
     scope, end_ts = chosen.facts.scope, chosen.facts.end_ts or 0
     others = [backup for backup in reversed(oldest_first) if backup.facts.scope != scope]

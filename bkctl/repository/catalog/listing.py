@@ -59,7 +59,9 @@ class Catalog(Struct, frozen=True):
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
-        """Build a catalog from backup summaries."""
+        """Build the list of the backups in the repository at `url`, and work out their
+        dependencies.
+        """
         by_name = tuple(sorted(backups, key=lambda backup: backup.name))
         return cls(url, by_name, Chains(url, by_name))
 
@@ -69,7 +71,9 @@ class Catalog(Struct, frozen=True):
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
 
     def of_store(self, store_id: int) -> Catalog:
-        """Return a catalog limited to the backups of only this store, and their base backups."""
+        """Return a catalog with only the single-store backups of `store_id` and
+        their base backups.
+        """
         found: dict[str, BackupSummary] = {}
         for backup in self.backups:
             line = self.chains.ancestry(backup) if backup.is_of(store_id) else ()
@@ -140,7 +144,13 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
     ) -> tuple[str, ...]:
-        """Return the names of corrupt backups that may be newer than the chosen backup chain."""
+        """Return the names of corrupt backups that were skipped but may be newer than the chosen
+        one.
+
+        `chain` is the chosen backup with its base backups, oldest first. `name`, `at` and
+        `store_id` are the criteria by which it was chosen. Nothing is returned if the user
+        specified the backup by name.
+        """
         if name not in (None, LATEST):
             return ()
         end_ts = chain[-1].facts.end_ts or 0
@@ -190,7 +200,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
 
 
 def backup_folders(storage: Storage) -> list[str]:
-    """Return the names of the directories that are valid backup names."""
+    """Return the names of the repository's directories, except those that no backup could have."""
     return [name for name in storage.list_folders() if _is_usable(name)]
 
 
@@ -220,7 +230,7 @@ class _Summaries:
         )
 
     def summarize_or_report(self, folder: BackupDir) -> BackupSummary:
-        """Summarize a backup directory; report a storage error in the summary."""
+        """Read the summary of a backup directory; if the storage fails, mark it as corrupt."""
         try:
             return self.summarize_or_raise(folder)
         except StorageError as e:
@@ -236,7 +246,10 @@ def open_backup(storage: Storage, name: str) -> BackupDir:
 
 
 def root_name(storage: Storage) -> str:
-    """Return the name of a backup stored directly at the URL: its directory or bucket name."""
+    """Return the name to use for a backup stored directly at the storage URL, as br stores it.
+
+    The name is that of the URL's last directory, or of its bucket.
+    """
     scheme, _, place = storage.url.partition("://")
     if scheme != "local":
         parts = urlsplit(storage.url)

@@ -53,12 +53,12 @@ class LoadedChain:
 
     @cached_property
     def links(self) -> list[ChainLink]:
-        """The keys that each backup covers."""
+        """For each backup of the chain, oldest first, the key ranges that it contains."""
         return read_many(self._read_link, self.backups)
 
     @cached_property
     def coverage(self) -> ChainCoverage:
-        """The keys that the chain as a whole can restore."""
+        """Which keys the backup chain can restore, and from which backup each is read."""
         return chain_coverage(self.links)
 
     def _read_link(self, backup: LoadedBackup) -> ChainLink:
@@ -69,7 +69,8 @@ class LoadedChain:
 def load_backup(backup_dir: BackupDir) -> LoadedBackup:
     """Read a backup's metadata and report, and check the metadata against the recorded SHA-256.
 
-    Raise CorruptionError, UsageError if the backup is missing or incomplete, or StorageError.
+    Raise CorruptionError if either is corrupt, UsageError if the backup is missing or unfinished,
+    and StorageError if the storage fails.
     """
     stored, report = backup_dir.load_meta(), backup_dir.read_report()
     if problem := stored.damage(report):

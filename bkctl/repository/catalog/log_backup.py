@@ -49,7 +49,11 @@ def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict
 
 
 def read_log_range(storage: Storage, backup_dir: BackupDir, task_start_ts: int) -> LogRange:
-    """Read the restorable range of a log backup. Raise CorruptionError or StorageError."""
+    """Read the time range to which `br restore point` can restore from a br log backup.
+
+    `task_start_ts` is the timestamp at which the log backup task started. Raise CorruptionError if
+    a file is corrupt, and StorageError if the storage fails.
+    """
     start_ts = max(task_start_ts, _read_truncation(backup_dir))
     checkpoints = (
         _read_checkpoint(backup_dir, name)
@@ -60,7 +64,7 @@ def read_log_range(storage: Storage, backup_dir: BackupDir, task_start_ts: int) 
 
 
 def read_data_files(backup_dir: BackupDir, metadata_name: str) -> Iterator[tuple[str, int]]:
-    """Yield the name and the size of each data file that a `.meta` file lists."""
+    """Yield the name and size of each data file that a `.meta` file of a br log backup lists."""
     where = f"{backup_dir.where}: {metadata_name}"
     with backup_dir.open_index(metadata_name) as stored:
         stream = stored.stream()

@@ -31,16 +31,18 @@ _BUCKETS = 256
 class MetaTotals(Struct, frozen=True):
     """A summary of a backupmeta file: the backup's file count, sizes and header fields.
 
-    Timestamps are TSOs, and sizes are in bytes. `sha256` is the hash of backupmeta. `store_id` is
-    the store that all file names refer to, or None if they differ or if br backed up tables.
+    Timestamps are TSOs, and sizes are in bytes.
 
-    For RawKV data, `families` are the column families, and `window` is the key range if there is
-    exactly one. For a table backup taken by br, `tables` lists its tables.
-
-    `layout` determines which br command can restore the backup. `least_br` is the oldest br version
-    that can read it, or empty if all can. `is_partial` means that keys are missing because the
-    store was corrupt. `is_own` means that bkctl wrote the backup. `is_log` marks a br log backup,
-    which has a start timestamp but no end.
+    - `families`: the column families of a RawKV backup.
+    - `window`: the key range of a RawKV backup, if it has exactly one.
+    - `store_id`: the store in all file names; None if they differ or if br backed up tables.
+    - `layout`: `raw`, `txn`, `full` or `none`; determines which br command can restore it.
+    - `least_br`: the oldest br version that can read the backup, or empty if all can.
+    - `is_partial`: keys are missing because the store was corrupt.
+    - `is_own`: bkctl wrote the backup.
+    - `sha256`: the hash of backupmeta.
+    - `tables`: the databases and tables of a table backup taken by br.
+    - `is_log`: this is a br log backup, which has a start timestamp but no end.
     """
 
     cluster_id: int

@@ -13,9 +13,9 @@ _ALL_KEYS = KeyRange(b"", b"")
 class BackupScope(Struct, frozen=True):
     """Describes which of the cluster's data a backup was meant to contain.
 
-    A bkctl backup may be limited by `key_range` (None if not recorded) and by `filters`, its
-    `--filter` options joined into one string. `tables` is set only for backups taken with `br
-    backup full`, `db` or `table`.
+    - `key_range`: the key range that a bkctl backup was limited to, or None if not recorded.
+    - `filters`: the `--filter` options of a bkctl backup, joined into one string.
+    - `tables`: the tables of a backup taken with `br backup full`, `db` or `table`, or None.
     """
 
     key_range: KeyRange | None = None

@@ -70,12 +70,16 @@ class BackupState(str, Enum):
 class Claim(Struct, frozen=True):
     """The contents of backup.lock: who started the backup, when, and with which settings.
 
-    Missing fields are empty, 0 or None. `window` is the range of raw user keys that the run was
-    limited to, and `tables` are its table filters. `key_check` is a fingerprint of the encryption
-    key. `base` names the base backup. For a merge, `merged` names the last of the source backups.
+    Missing fields are empty, 0 or None.
 
-    `is_deleted` means that deletion has started. `is_of_several` means that the backup covers
-    several stores. `is_parted` means that the stores are backed up separately on several machines.
+    - `window`: the range of raw user keys that the backup was limited to.
+    - `is_deleted`: deletion of the backup has started.
+    - `is_of_several`: the backup covers several stores.
+    - `is_parted`: the stores are backed up separately, on several machines.
+    - `base`: the name of the backup that an incremental backup depends on.
+    - `merged`: for a backup created by merging a chain, the name of the chain's last backup.
+    - `tables`: the backup's `--filter` options, joined into one string.
+    - `key_check`: a fingerprint of the encryption key.
     """
 
     host: str = ""
@@ -100,24 +104,26 @@ class Claim(Struct, frozen=True):
 class BackupFacts(Struct, frozen=True):
     """The known properties of a backup's contents; timestamps are TSOs and sizes are bytes.
 
-    `mode` is txn, raw, or empty if unknown. An ID is None if it is unknown or not unique, like the
-    store ID of a cluster backup. `window` is the range of raw user keys that the backup was limited
-    to, and `cf` the column family of RawKV data. `layout` is defined in
-    `bkctl.repository.backupmeta.br_compat` and is empty without metadata; `least_br` is the oldest
-    br version that can read the backup, or empty if all can. `is_partial` means that keys are
-    missing because the store was corrupt: such a backup is never a base, and is used only if
-    specified by name.
-
-    An incremental backup depends on the backup named `base`, which ended at `base_end_ts` and whose
-    backupmeta had the hash `base_sha256`. Only a backup merged from that base can replace it:
-    `same_as` lists the other names under which a backup can serve as a base, and `merged_sha256` is
-    the hash of the backup it was merged from. Backups with explicit timestamps, or from earlier
-    releases, may record no base.
-
-    `through` is the recovery point: the TSO up to which a restore has every acknowledged write. It
-    is 0 if data is missing, and None if nothing suggests that it is earlier than `end_ts`. `tables`
-    are the table filters, and `key_check` is a fingerprint of the encryption key. `br_tables` are
-    the tables of a backup taken by br, and `sequences` the stores' RocksDB sequence numbers.
+    - `mode`: `txn`, `raw`, or empty if unknown.
+    - `store_id`, `cluster_id`: None if unknown or not unique, as in a backup of many stores.
+    - `window`: the range of raw user keys that the backup was limited to.
+    - `cf`: the column family of RawKV data.
+    - `layout`: determines which br command can restore the backup; empty without metadata.
+      See `bkctl.repository.backupmeta.br_compat`.
+    - `least_br`: the oldest br version that can read the backup, or empty if all can.
+    - `is_partial`: keys are missing because the store was corrupt. Such a backup is never the
+      base of an incremental backup, and is used only if specified by name.
+    - `base`, `base_end_ts`, `base_sha256`: the name, end timestamp and backupmeta hash of the
+      backup that an incremental backup depends on. Only a backup merged from that base can
+      replace it. Backups with explicit timestamps, or from earlier releases, may record none.
+    - `merged_sha256`: the backupmeta hash of the backup that this one was merged from.
+    - `same_as`: the other names under which this backup can serve as a base.
+    - `through`: the TSO up to which a restore has every acknowledged write. It is 0 if data is
+      missing, and None if nothing suggests that it is earlier than `end_ts`.
+    - `tables`: the backup's `--filter` options, joined into one string.
+    - `key_check`: a fingerprint of the encryption key.
+    - `br_tables`: the databases and tables of a backup taken by br.
+    - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
     """
 
     mode: str = ""
@@ -183,10 +189,14 @@ class BackupFacts(Struct, frozen=True):
 
 
 class BackupSummary(Struct, frozen=True):
-    """The summary of one backup directory; `created` is in Unix seconds, 0 if unknown.
+    """What a repository listing knows about one backup directory.
 
-    `remark` explains why the backup is corrupt or otherwise unusual, and is normally empty.
-    `is_running` says whether an unfinished backup is still being written, and is None if unknown.
+    - `remark`: why the backup is corrupt or otherwise unusual; normally empty.
+    - `claim`: the contents of backup.lock, which records who started the backup, or None.
+    - `facts`: the backup's time range, size, base backup and other properties.
+    - `created`: the creation time in Unix seconds, or 0 if unknown.
+    - `marks`: the backup's pin and tags.
+    - `is_running`: whether an unfinished backup is still being written; None if unknown.
     """
 
     name: str
@@ -264,7 +274,7 @@ class BackupSummary(Struct, frozen=True):
 
 
 def damaged(name: str, remark: str) -> BackupSummary:
-    """Return the summary of a backup directory that cannot be read at all."""
+    """Return a summary that marks the backup `name` as corrupt, with `remark` as the reason."""
     return BackupSummary(name, BackupState.DAMAGED, remark, None, BackupFacts(), 0.0)
 
 
@@ -351,7 +361,7 @@ def _why_unfinished(
     if claim is None:
         found = f"the directory has no {META_NAME} and no trace of a run; it may not be a backup"
         return found if report is None else ""
-    return _parts_remark(backup_dir) if claim.is_parted else ""
+    return _per_store_remark(backup_dir) if claim.is_parted else ""
 
 
 def _completeness_remark(facts: BackupFacts, report: Report | None) -> str:
@@ -365,13 +375,17 @@ def _completeness_remark(facts: BackupFacts, report: Report | None) -> str:
 
 
 def _with_stored_files(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts:
-    """Return `facts` with the number and size of the SST files that the backup has so far."""
+    """Add the number and size of the SST files stored so far to an unfinished backup's `facts`."""
     sizes = [info.size for info in backup_dir.list_files() if info.name.endswith(".sst")]
     return replace(facts, files=len(sizes), size=sum(sizes))
 
 
-def _parts_remark(backup_dir: BackupDir) -> str:
-    """Return a remark on how many per-store backups are waiting for `bkctl seal`."""
+def _per_store_remark(backup_dir: BackupDir) -> str:
+    """Return the `bkctl list` remark for a backup whose stores are backed up separately.
+
+    The remark says how many of these per-store backups are waiting for `bkctl seal` to finalize the
+    backup.
+    """
     names = (info.name for info in backup_dir.list_files())
     count = sum(f"/{PARTS_FOLDER}/" in name and name.endswith(".state") for name in names)
     return f"per-store backups: {count}, not sealed yet (run bkctl seal to finalize the backup)"
@@ -391,7 +405,10 @@ class _ClaimSettings(Struct, frozen=True):
 
 
 def settings_in(claim: bytes) -> dict[str, Any]:
-    """Return the run's settings from the contents of backup.lock; empty if they are invalid."""
+    """Return the settings that a backup was started with, or an empty dict if they are invalid.
+
+    `claim` is the contents of the backup's backup.lock file.
+    """
     try:
         return decode(claim, _ClaimSettings).settings
     except ValueError:
@@ -399,7 +416,10 @@ def settings_in(claim: bytes) -> dict[str, Any]:
 
 
 def parse_claim(data: bytes | None) -> Claim | None:
-    """Parse backup.lock; return None if `data` is None, and an empty Claim if it is invalid."""
+    """Parse the contents of backup.lock, which records who started a backup and how.
+
+    Return None if `data` is None, and a Claim with only empty fields if it is invalid.
+    """
     if data is None:
         return None
     try:
@@ -510,8 +530,8 @@ def _requested_range(report: Report | None) -> KeyRange | None:
     if report is None or not report.covered:
         return None
     covered = [each.keys for each in report.covered]
-    asked = KeySet.of([*covered, *(each.keys for each in report.uncovered)]).ranges
-    return KeyRange(asked[0].start_key, asked[-1].end_key)
+    requested = KeySet.of([*covered, *(each.keys for each in report.uncovered)]).ranges
+    return KeyRange(requested[0].start_key, requested[-1].end_key)
 
 
 def _recovery_point(report: Report | None, meta: MetaTotals) -> int | None:

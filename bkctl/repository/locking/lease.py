@@ -36,10 +36,11 @@ class LockLostError(StorageError):
 class Timing(Struct, frozen=True):
     """The time intervals of a repository lock, in seconds, and the clocks that measure them.
 
-    The holder renews the lock every `heartbeat` seconds. It counts as dead after `dead_after`
-    seconds without a renewal. A waiting run reads the lock every `poll` seconds. Releasing the lock
-    may take up to `release` seconds. A run that backed off from a conflict retries after about
-    `again` seconds.
+    - `heartbeat`: how often the holder renews the lock.
+    - `dead_after`: how long after the last renewal the holder counts as dead.
+    - `poll`: how often a waiting process reads the lock.
+    - `release`: how long releasing the lock may take.
+    - `again`: roughly how long a process waits after backing off from a conflicting lock.
     """
 
     heartbeat: float = 20.0
@@ -68,7 +69,11 @@ WHOLE_REPOSITORY = Lockable(REPOSITORY_LOCK_NAME, "the repository", f"{LOCKS_FOL
 
 
 class RepositoryLock:
-    """One run's lock on a repository; `renew` and `check` are thread-safe."""
+    """A lock file in a backup repository that keeps bkctl processes from making conflicting
+    changes.
+
+    `renew` and `check` are thread-safe.
+    """
 
     def __init__(
         self,
@@ -87,14 +92,14 @@ class RepositoryLock:
         self._lost: LockLostError | None = None
 
     def acquire(self) -> None:
-        """Acquire the lock, taking it over from a dead holder if necessary.
+        """Acquire the repository lock, taking it over from a dead holder if necessary.
 
-        A lock that looks stale is watched for up to `dead_after` seconds. Raise
-        RepositoryLockedError if a live run holds it.
+        A lock that looks stale is first watched for heartbeats for up to `Timing.dead_after`
+        seconds. Raise RepositoryLockedError if a running process holds the lock.
         """
         holder = this_process(self._command, self.timing.wall())
         for _ in range(_TRIES):
-            self._begin(holder)
+            self._set_holder(holder)
             with suppress(AlreadyExistsError):
                 self._storage.create(self.of.name, self._content)
                 return
@@ -103,23 +108,24 @@ class RepositoryLock:
                 return
         raise self._locked(parse_holder(self._read() or b""))
 
-    def _begin(self, holder: Holder) -> None:
+    def _set_holder(self, holder: Holder) -> None:
         self._holder, self._content = holder, holder.encode()
         self._renewed = self.timing.monotonic()
 
     def _take_over(self, seen: bytes, holder: Holder) -> bool:
-        """Take over the lock from a process that has died. Return False if
-        another run was faster.
+        """Take over the lock from a dead process; return False if another process was faster.
+
+        `seen` is the contents of the stale lock file, and `holder` identifies this process.
         """
-        self._begin(holder)
+        self._set_holder(holder)
         try:
             self._storage.exchange(self.of.name, seen, self._content)
         except ChangedError:
             return False
         dead = parse_holder(seen)
         self._notify(
-            f"{self._storage.url}: took over the lock of {dead.describe()}, which is no "
-            "longer running"
+            f"{self._storage.url}: took over the lock of {dead.describe()}, which is no longer "
+            "running and left its repository lock behind"
         )
         return True
 
@@ -138,10 +144,10 @@ class RepositoryLock:
         return seen if self._is_dead(parse_holder(seen), seen) else None
 
     def clear(self, dead: bytes | None) -> bool:
-        """Remove the stale lock that `find_dead` returned; return False if it has a new holder.
+        """Remove a lock whose holder has died; return False if the lock has a new holder.
 
-        The lock is taken over and then released, because not every storage service can compare and
-        delete atomically.
+        `dead` is the contents of the stale lock file, as returned by `find_dead`. The lock is taken
+        over and then released, because not every storage service can compare and delete atomically.
         """
         seen = self._read()
         if seen is None or parse_holder(seen).is_clearing:

@@ -149,11 +149,15 @@ class LockAcquirer:
     def take(self) -> None:
         """Acquire the lock, or raise RepositoryLockedError."""
         for _ in range(_TRIES):
-            dead = {rival.of.name: rival.find_dead(as_rival=True) for rival in self._rivals()}
+            dead = {
+                rival.of.name: rival.find_dead(as_rival=True) for rival in self._conflicting_locks()
+            }
             self._lock.acquire()
             try:
                 # Check again: only from now on is every new run certain to see this lock.
-                is_alone = all(rival.clear(dead.get(rival.of.name)) for rival in self._rivals())
+                is_alone = all(
+                    rival.clear(dead.get(rival.of.name)) for rival in self._conflicting_locks()
+                )
             except BaseException:
                 with suppress(StorageError):
                     self._lock.release()
@@ -168,7 +172,7 @@ class LockAcquirer:
             f"lock it at the same time{ADVICE}"
         )
 
-    def _rivals(self) -> list[RepositoryLock]:
+    def _conflicting_locks(self) -> list[RepositoryLock]:
         """Return the locks that may currently conflict with this one."""
         rivals = self._lock.of.rivals
         names = [rivals] if rivals else []

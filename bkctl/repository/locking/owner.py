@@ -43,9 +43,12 @@ class Life(Enum):
 class Holder(Struct, frozen=True):
     """The process that holds a repository lock, as recorded in the lock file.
 
-    Missing or invalid fields are empty or 0. `heartbeat` increases while the process runs.
-    `is_clearing` means that the process took over a stale lock only to remove it. Times come from
-    the holder's clock.
+    Missing or invalid fields are empty or 0. Times come from the holder's clock.
+
+    - `bkctl`: the holder's bkctl version.
+    - `token`: a random value that distinguishes this acquisition of the lock from all others.
+    - `heartbeat`: a counter that increases while the process runs.
+    - `is_clearing`: the process took over a stale lock only to remove it.
     """
 
     bkctl: str = ""
@@ -62,7 +65,7 @@ class Holder(Struct, frozen=True):
     is_clearing: bool = False
 
     def encode(self) -> bytes:
-        """Return the JSON contents of the lock object."""
+        """Serialize this record of the lock holder as the JSON contents of the lock file."""
         return json.dumps(asdict(self)).encode()
 
     def identity(self) -> dict[str, object]:
@@ -133,7 +136,7 @@ def format_time(now: float) -> str:
 
 
 def parse_holder(data: bytes) -> Holder:
-    """Parse the untrusted contents of a lock object, ignoring invalid fields."""
+    """Parse the untrusted contents of a repository lock file, ignoring invalid fields."""
     try:
         fields = loads(data)
     except ValueError:

@@ -35,11 +35,13 @@ _Pairs = Iterator[tuple[bytes, bytes]]
 
 
 class Version(Struct, frozen=True):
-    """The state of one key as recorded in a backup: its value, or None if it was deleted.
+    """The state of one key as recorded in a backup.
 
-    `key` is a raw user key. `commit_ts` is a TSO, or 0 if unknown. `expiry` is the Unix time at
-    which a RawKV key expires, or 0 for never. `has_expired` means that the key had already expired
-    at the timestamp as of which the backup is read.
+    - `key`: the raw user key.
+    - `value`: the value, or None if the key was deleted or has expired.
+    - `commit_ts`: the commit TSO, or 0 if unknown.
+    - `has_expired`: the key's TTL had ended at the timestamp as of which the backup is read.
+    - `expiry`: the Unix time at which a RawKV key expires, or 0 for never.
     """
 
     key: bytes
@@ -67,11 +69,11 @@ class _Files:
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None
     ) -> None:
         self._backup_dir, self._cipher = backup_dir, cipher
-        self._files = sorted(files, key=_start_of)
+        self._files = sorted(files, key=_file_start_key)
 
     def between(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
         """Yield the files that overlap the key range [start, end)."""
-        first = bisect_right(self._files, start, key=_start_of) - 1
+        first = bisect_right(self._files, start, key=_file_start_key) - 1
         for file in self._files[max(0, first) :]:
             if end and file.start_key >= end:
                 return
@@ -99,7 +101,7 @@ class BackupSnapshot:
     def __init__(
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
     ) -> None:
-        """Read from `files`, the backup's complete file list; `cipher` decrypts them."""
+        """Prepare to read a backup, given all its SST `files`; `cipher` decrypts encrypted ones."""
         files = list(files)
         writes = (file for file in files if file.cf == "write")
         self._writes = _Files(backup_dir, writes, cipher)
@@ -117,14 +119,14 @@ class BackupSnapshot:
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
         for file in self._writes.between(start, end):
-            yield from self._versions_of(file, start, end, ahead=ahead)
+            yield from self._read_file_versions(file, start, end, ahead=ahead)
 
-    def _versions_of(
+    def _read_file_versions(
         self, file: BackupFile, start: bytes, end: bytes, *, ahead: bool
     ) -> Iterator[Version]:
         first = DATA_PREFIX + encode(start)
         with contextlib.ExitStack() as opened:
-            long_values: _Pairs | None = None
+            default_cf_values: _Pairs | None = None
             for data_key, stored in self._writes.entries(file, first, opened, ahead=ahead):
                 raw_key, commit_ts = split_versioned(data_key)
                 if end and raw_key >= end:
@@ -137,7 +139,7 @@ class BackupSnapshot:
                     yield Version(raw_key, record.short_value, commit_ts)
                     continue
                 wanted = data_key[:-TS_SIZE] + encode_ts(record.start_ts)
-                if long_values is None:
+                if default_cf_values is None:
                     default = self._defaults.get(file.start_key)
                     if default is None:
                         raise CorruptionError(
@@ -145,8 +147,8 @@ class BackupSnapshot:
                             "values in the default CF, but the backup has no default CF file for "
                             "its key range"
                         )
-                    long_values = self._writes.entries(default, wanted, opened, ahead=ahead)
-                yield Version(raw_key, _find(long_values, wanted, file.name), commit_ts)
+                    default_cf_values = self._writes.entries(default, wanted, opened, ahead=ahead)
+                yield Version(raw_key, _find(default_cf_values, wanted, file.name), commit_ts)
 
 
 class RawSnapshot:
@@ -185,7 +187,9 @@ class RawSnapshot:
         try:
             found = parse_raw_value(stored, self._api_version)
         except CorruptionError as e:
-            raise CorruptionError(f"{file.name}: key {raw_key.hex().upper()}: {e}") from None
+            raise CorruptionError(
+                f"{file.name}: cannot decode the RawKV value of key {raw_key.hex().upper()}: {e}"
+            ) from None
         if found.is_deleted:
             return Version(raw_key, None, ts)
         if found.has_expired(self._expired_by):
@@ -250,7 +254,7 @@ def version_in_chain(
     return None
 
 
-def _start_of(file: BackupFile) -> bytes:
+def _file_start_key(file: BackupFile) -> bytes:
     return file.start_key
 
 

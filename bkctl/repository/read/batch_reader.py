@@ -74,14 +74,19 @@ class ChainRecords:
         self._tables = _ChainTables(self._layers, family, cipher)
 
     def close(self) -> None:
-        """Close all files."""
+        """Close the backup SST files that this reader has opened."""
         self._tables.close()
 
     def scan(self, lower: bytes, upper: bytes) -> ChainScan:
-        """Return a scan of the data keys `[lower, upper)` in key order."""
-        return ChainScan(self._tables, list(self._pieces(lower, upper)))
+        """Start a batched scan of the backup chain over `[lower, upper)`, in key order.
 
-    def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
+        The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix.
+        """
+        return ChainScan(self._tables, list(self._subranges(lower, upper)))
+
+    def _subranges(
+        self, lower: bytes, upper: bytes
+    ) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
         """Split a range of data keys into subranges that are each read from a fixed set of backups.
 
         Yield the lower key, the upper key and the backup indexes of each subrange.
@@ -106,19 +111,19 @@ class ChainScan:
     def __init__(
         self, tables: _ChainTables, pieces: Sequence[tuple[bytes, bytes, frozenset[int]]]
     ) -> None:
-        self._tables, self._pieces = tables, list(reversed(pieces))
+        self._tables, self._subranges = tables, list(reversed(pieces))
         self._scan: MergedScan | None = None
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next batch of keys and records, or None at the end.
+        """Return the next batch of keys and their records, or None at the end of the scan.
 
-        Raise CorruptionError or StorageError.
+        Raise CorruptionError if a backup file is corrupt, and StorageError if it cannot be read.
         """
         while True:
             if self._scan is None:
-                if not self._pieces:
+                if not self._subranges:
                     return None
-                lower, upper, self._tables.levels = self._pieces.pop()
+                lower, upper, self._tables.levels = self._subranges.pop()
                 self._scan = MergedScan(self._tables, self._tables.family, lower, upper, SCAN_CHUNK)
             if (read := self._scan.take()) is not None:
                 return read[0], read[1].strings
@@ -134,11 +139,11 @@ class _File(LiveFile, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name as `backup/file`."""
+        """The file's name in the repository, as `backup name/file name`."""
         return self.stored_as
 
 
-def _shown(layer: _RecordLayer, file: BackupFile) -> str:
+def _qualified_name(layer: _RecordLayer, file: BackupFile) -> str:
     return f"{layer.backup_dir.name}/{file.name}"
 
 
@@ -165,7 +170,7 @@ class _ChainTables(Tables):
                         smallest_key=lower,
                         largest_key=upper,
                         largest_sequence=level + 1,
-                        stored_as=_shown(layer, file),
+                        stored_as=_qualified_name(layer, file),
                     )
                 )
         self._files = {family: files}
@@ -181,7 +186,7 @@ class _StoredFiles(SnapshotFiles):
     def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
         self._cipher = cipher
         self._by_name = {
-            _shown(layer, file): (layer.backup_dir, file)
+            _qualified_name(layer, file): (layer.backup_dir, file)
             for layer in layers
             for file in layer.files.values()
         }

@@ -74,9 +74,11 @@ class KeyState(str, Enum):
 class Answer(Struct, frozen=True):
     """The result of looking up one raw user key in a backup chain.
 
-    `value` is None unless the key was found. `backup` names the backup that has the key's newest
-    version, if any. `commit_ts` is 0 if it is unknown. `remark` may explain why the key is not
-    covered. `expiry` is the Unix time at which a RawKV key expires, or 0 for never.
+    - `value`: the key's value, or None unless the key was found.
+    - `backup`: the name of the backup that has the key's newest version, if any.
+    - `commit_ts`: the commit timestamp of that version, or 0 if unknown.
+    - `remark`: may explain why the key is outside the data that the chain can restore.
+    - `expiry`: the Unix time at which a RawKV key expires, or 0 for never.
     """
 
     key: bytes
@@ -134,18 +136,18 @@ class ChainReader:
         if not meta.is_raw_kv:
             return BackupSnapshot(layer.backup_dir, files, self._cipher)
         if len(families := {each.cf for each in files}) > 1:
-            shown = ", ".join(sorted(families))
+            cf_names = ", ".join(sorted(families))
             raise UsageError(
-                f"{where} cannot be read: it has RawKV data of several column families ({shown})"
+                f"{where} cannot be read: it has RawKV data of several column families ({cf_names})"
             )
         version, end_ts = meta.api_version, self.end_ts
         return RawSnapshot(layer.backup_dir, files, self._cipher, version, end_ts)
 
     def get(self, raw_key: bytes) -> Answer:
-        """Look up one raw user key.
+        """Return the value or status that one raw user key has at the end of the backup chain.
 
-        Raise DamagedBackupError, StorageError, or UsageError if the encryption key is missing or
-        wrong.
+        Raise DamagedBackupError for a corrupt backup, UsageError for a missing or wrong encryption
+        key, and StorageError if the storage fails.
         """
         with self._reporting_corruption():
             keys = KeyRange(raw_key, raw_key + b"\0")
@@ -187,16 +189,17 @@ class ChainReader:
             return self.found_tables.of(table_id)
 
     def named_keys(self, *texts: str) -> NamedKeys:
-        """Return a parser for key arguments that may refer to TiDB tables by name.
+        """Return a parser for command-line keys that may refer to TiDB tables by name.
 
-        The tables named in `texts` are looked up as of the end of the backup chain.
+        `texts` are the keys as the user typed them. The tables that they name are looked up as of
+        the end of the backup chain.
         """
         with self._reporting_corruption():
             return self.found_tables.named(texts)
 
     @cached_property
     def found_tables(self) -> ChainTables:
-        """The cache of TiDB tables that have been looked up."""
+        """The object that looks up and caches the TiDB tables of this backup chain."""
         backup_dir, meta = self.newest
         return ChainTables(backup_dir, meta.tables, self._schemas)
 
@@ -253,7 +256,7 @@ class ChainReader:
 
     @property
     def coverage(self) -> ChainCoverage:
-        """The keys that the chain can restore."""
+        """Which keys the backup chain can restore, and from which backup each is read."""
         return self._chain.coverage
 
     def _explain_not_covered(self, raw_key: bytes) -> str:

@@ -37,11 +37,15 @@ class TableFormat(Struct, frozen=True):
 
 
 class BackupDetails(Struct, frozen=True):
-    """The details of one backup; `meta` is None if it is unfinished or corrupt.
+    """The details of one backup, collected for display.
 
-    `chain` is its backup chain in restore order, or empty if a base is missing. `tables` are the
-    TiDB tables in its metadata, or None if it lists none. If no file could be inspected,
-    `table_format` is None and `format_remark` says why.
+    - `chain`: the backups needed to restore it, oldest first; empty if one is missing.
+    - `meta`: its backupmeta, or None if it is unfinished or corrupt.
+    - `families`, `regions`: the file statistics per column family and per Region.
+    - `largest`: its largest SST files.
+    - `table_format`: the format of its SST files, or None if no file could be inspected.
+    - `format_remark`: why no file could be inspected.
+    - `tables`: the TiDB tables in its metadata, or None if it lists none.
     """
 
     summary: BackupSummary

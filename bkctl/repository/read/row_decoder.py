@@ -23,10 +23,12 @@ _MAX_ROWS, _MAX_BYTES = 1000, 4 << 20
 
 
 class Entry(Struct, frozen=True):
-    """The result of a key lookup, with its decoded row.
+    """A key that was read from a backup, with its value decoded as a TiDB table row.
 
-    `row` is None if the key is not a row or cannot be decoded; `why_not` then has the reason.
-    `table` is the name of the row's table or partition.
+    - `answer`: the key, its stored value and its status.
+    - `table`: the name of the row's table or partition.
+    - `row`: the column values, or None if the key is not a row or cannot be decoded.
+    - `why_not`: the reason why the row cannot be decoded.
     """
 
     answer: Answer
@@ -57,7 +59,8 @@ class _GroupKey(Struct, frozen=True):
 class RowReader:
     """Decodes key-value pairs that were read from a backup into TiDB table rows.
 
-    As a side effect, the chain reader learns the names of the tables that the keys belong to.
+    The schemas are looked up through the backup's `ChainReader`, which as a side effect caches the
+    names of the tables that the keys belong to.
     """
 
     def __init__(self, reader: ChainReader) -> None:
@@ -66,9 +69,11 @@ class RowReader:
 
     def read(self, answers: Iterable[Answer]) -> Iterator[Entry]:
         """Yield each key lookup result in order, with its value decoded if it is a table row."""
-        for of, group in _groups(answers):
-            table = _TableSchema() if of.table_id is None else self._table(of.table_id)
-            if not of.has_rows:
+        for group_key, group in _groups(answers):
+            table = (
+                _TableSchema() if group_key.table_id is None else self._table(group_key.table_id)
+            )
+            if not group_key.has_rows:
                 yield from map(Entry, group)
             elif table.model is None:
                 yield from (Entry(each, why_not=table.why_not) for each in group)
@@ -111,20 +116,20 @@ class RowReader:
 def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_GroupKey, list[Answer]]]:
     """Split the keys read from a backup into batches of consecutive keys of the same table."""
     group: list[Answer] = []
-    size, of = 0, _GroupKey()
+    size, current_key = 0, _GroupKey()
     try:
         for each in answers:
-            own = _group_key(each)
-            if group and (own != of or len(group) == _MAX_ROWS or size > _MAX_BYTES):
-                yield of, group
+            next_key = _group_key(each)
+            if group and (next_key != current_key or len(group) == _MAX_ROWS or size > _MAX_BYTES):
+                yield current_key, group
                 group, size = [], 0
-            of = own
+            current_key = next_key
             group.append(each)
             size += len(each.value or b"")
     except BkctlError:
-        yield of, group  # still deliver the answers read before the error
+        yield current_key, group  # still deliver the answers read before the error
         raise
-    yield of, group
+    yield current_key, group
 
 
 def _group_key(answer: Answer) -> _GroupKey:
@@ -135,7 +140,11 @@ def _group_key(answer: Answer) -> _GroupKey:
 
 
 def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterator[Entry]:
-    """Decode rows of one table as a batch; if one is corrupt, decode them individually."""
+    """Decode a batch of rows of one table, and yield one entry per row.
+
+    `name` and `model` are the table's name and schema. If a row is corrupt, the rows are decoded
+    individually, so that the others stay readable.
+    """
     from bkctl.tidb.row.decode import DamagedRowError
     from bkctl.tidb.values.table_decoder import shown_rows
 

@@ -103,7 +103,10 @@ def tables_of_files(
 
 
 def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
-    """Return the keys of the selected tables and partitions; raise UsageError if none match."""
+    """Return the key ranges of those `tables` that match the table filter `wanted`.
+
+    Their partitions are included. Raise UsageError if no table matches.
+    """
     found = [
         KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
         for table in tables

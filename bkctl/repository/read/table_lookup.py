@@ -50,7 +50,8 @@ class ChainTables:
     def of(self, table_id: int) -> TableInfo | None:
         """Return the table with this table ID or partition ID, or None if it is not found.
 
-        `is_cut` is set if the search stopped at its size limit.
+        The search reads a limited amount of schema data. If it stops at that limit, the attribute
+        `is_cut` is set, and a table that was not found may still exist.
         """
         while table_id not in self._by_id:
             table = next(self._unread, None)
@@ -62,10 +63,10 @@ class ChainTables:
         return self._by_id[table_id]
 
     def named(self, texts: Sequence[str]) -> NamedKeys:
-        """Return a parser for key arguments that may refer to TiDB tables by name.
+        """Return a parser for command-line keys that may refer to TiDB tables by name.
 
-        The tables named in `texts` are looked up in the backup chain. Raise UsageError if the
-        backup has no TiDB schemas.
+        `texts` are the keys as the user typed them. The tables that they name are looked up in the
+        backup chain. Raise UsageError if the backup has no TiDB schemas.
         """
         if self._notes is None or self._schemas.databases:
             names = NamedKeys.read(self._schemas, texts)

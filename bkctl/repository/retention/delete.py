@@ -35,11 +35,14 @@ _MAX_SHOWN = 4
 def plan_deletion(
     storage: Storage, names: Sequence[str], now: float, *, with_dependents: bool = False
 ) -> PrunePlan:
-    """Return a plan for deleting the named backups, to be executed like a prune plan.
+    """Plan the deletion of the backups in `names`, for `execute_plan` to carry out.
 
-    Raise UsageError if a name is unknown, is not a bkctl or br backup, is pinned, is protected by
-    the storage, or has dependents (unless `with_dependents`). Raise RepositoryLockedError if a
-    per-store backup is running. `now` is in Unix seconds.
+    `now` is in Unix seconds. With `with_dependents`, the incremental backups that depend on them
+    are deleted too.
+
+    Raise UsageError if a backup is unknown, was not written by bkctl or br, is pinned, is protected
+    by the storage, or is needed by a backup that is kept. Raise RepositoryLockedError if one of its
+    stores is still being backed up.
     """
     check_is_repository(storage)
     catalog = read_catalog(storage)
@@ -113,29 +116,36 @@ def _chain_health(chains: Chains, backup: BackupSummary) -> int:
 
 
 def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:
-    """Return the closest base backup of `backup`, direct or indirect, that is in `names`."""
+    """Return the name of the backup to be deleted that `backup` depends on, for a message.
+
+    `names` are the backups to be deleted. If `backup` depends on several of them, the newest is
+    returned.
+    """
     first = chains.find_base(backup) if backup.state is BackupState.UNFINISHED else backup
-    going = set(names)
-    return next(each.name for each in chains.ancestry(first) if each.name in going)
+    to_delete = set(names)
+    return next(each.name for each in chains.ancestry(first) if each.name in to_delete)
 
 
 def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterable[str]) -> str:
-    shown = ", ".join(backup.name for backup in dependents[:_MAX_SHOWN])
+    dependent_names = ", ".join(backup.name for backup in dependents[:_MAX_SHOWN])
     if len(dependents) > _MAX_SHOWN:
-        shown += f" and {len(dependents) - _MAX_SHOWN} more"
+        dependent_names += f" and {len(dependents) - _MAX_SHOWN} more"
     verb = "depend" if len(dependents) > 1 else "depends"
     needed = _needed(chains, dependents[0], names)
     return (
-        f"cannot delete the backup: {shown} {verb} on {needed}. To delete dependent backups too, "
-        "add --with-dependents"
+        f"cannot delete the backup: {dependent_names} {verb} on {needed}. To delete dependent "
+        "backups too, add --with-dependents"
     )
 
 
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
     removal = list_removal(storage, backup.name)
     objects = removal.present
-    if held := deletion_blocker(storage, objects, now):
-        raise UsageError(f"{storage.url}: {backup.name} is {held}; nothing was deleted")
+    if blocker := deletion_blocker(storage, objects, now):
+        raise UsageError(
+            f"{storage.url}: cannot delete the backup: {backup.name} is {blocker}; nothing "
+            "was deleted"
+        )
     if backup.state is BackupState.UNFINISHED:
         kind = classify_unfinished(backup)[0]
         if is_store_backup_running(objects, now):

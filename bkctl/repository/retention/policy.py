@@ -41,9 +41,12 @@ _MAX_CLOCK_SKEW = 3600  # tolerated clock skew, in seconds
 
 
 class RetentionPolicy(Struct, frozen=True):
-    """The rules that decide which backups `bkctl prune` keeps.
+    """The rules that decide which backups `bkctl prune` keeps. 0 or None disables a rule.
 
-    A value of 0 or None disables a rule. `within` is in seconds.
+    - `last`: keep this many of the newest backups.
+    - `daily`, `weekly`, `monthly`: keep the newest backup of this many days, weeks or months.
+    - `within`: keep the backups that ended at most this many seconds before the newest one.
+    - `tags`: keep the backups that have one of these tags.
     """
 
     last: int = 0
@@ -55,7 +58,7 @@ class RetentionPolicy(Struct, frozen=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether no rule is set."""
+        """Whether the policy has no retention rule at all."""
         return self == RetentionPolicy()
 
 
@@ -99,7 +102,7 @@ class RetentionGroup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> RetentionGroup:
-        """Return the retention group that `backup` belongs to."""
+        """Return the group of backups of the same store, keys and tables that `backup` is in."""
         facts = backup.facts
         return cls(
             facts.mode,
@@ -150,12 +153,14 @@ def judge(
     now: float = math.inf,
     was_dropped: WasDropped = lambda table, backup: False,
 ) -> list[Verdict]:
-    """Decide which finished backups the retention policy keeps, and return the verdicts oldest
-    first.
+    """Decide which finished backups the retention policy keeps; return the verdicts oldest first.
 
-    Backups that an `unfinished` run needs in order to resume are kept. With `store_id`, backups of
-    other stores are kept too. `held` maps backup names to the reason why they cannot be deleted
-    yet. `now` is in Unix seconds.
+    - `chains`: the repository's backups and their dependencies.
+    - `unfinished`: backups that may be resumed; the backups that they depend on are kept.
+    - `store_id`: if set, the backups of all other stores are kept.
+    - `held`: maps the names of backups that cannot be deleted yet to the reason.
+    - `now`: the current time in Unix seconds.
+    - `was_dropped`: returns whether a table that a backup does not have had been dropped.
     """
     finished = [
         backup for backup in chains.oldest_first if backup.state is not BackupState.UNFINISHED
@@ -283,8 +288,8 @@ def _kept_by_rules(
                 yield backup, f"tagged {tag}"
     if policy == RetentionPolicy(tags=policy.tags):
         yield newest_first[0], "the newest"
-    for name, count, period_of in periods:
-        kept = _newest_of_periods(newest_first, count, period_of, _effective_ts)
+    for name, count, period_name in periods:
+        kept = _newest_of_periods(newest_first, count, period_name, _effective_ts)
         for number, (period, backup) in enumerate(kept.items(), 1):
             yield backup, f"{name} {number} of {count} ({period})"
         names = {backup.name for backup in kept.values()}
@@ -298,9 +303,9 @@ def _kept_by_rules(
         unproven = [
             backup
             for backup in sorted(newest_first, key=_end_ts, reverse=True)
-            if period_of(to_datetime(_effective_ts(backup))) != period_of(time_of(backup))
+            if period_name(to_datetime(_effective_ts(backup))) != period_name(time_of(backup))
         ]
-        for period, backup in _newest_of_periods(unproven, count, period_of, _end_ts).items():
+        for period, backup in _newest_of_periods(unproven, count, period_name, _end_ts).items():
             if backup.name not in names:
                 yield backup, f"{name}, by its end timestamp ({period})"
     if policy.within is not None:
@@ -313,16 +318,17 @@ def _kept_by_rules(
 def _newest_of_periods(
     newest_first: Iterable[BackupSummary],
     count: int,
-    period_of: Callable[[datetime], str],
+    period_name: Callable[[datetime], str],
     ts_of: Callable[[BackupSummary], int],
 ) -> dict[str, BackupSummary]:
-    """Return the newest backup per calendar period, such as a day or a week.
+    """Return the newest backup of each calendar period, such as a day or a week.
 
-    Only the last `count` periods that have a backup are considered.
+    `ts_of` returns a backup's TSO, and `period_name` names the period that a time is in. Only the
+    last `count` periods that have a backup are considered.
     """
     found: dict[str, BackupSummary] = {}
     for backup in newest_first:
-        period = period_of(to_datetime(ts_of(backup)))
+        period = period_name(to_datetime(ts_of(backup)))
         if period not in found:
             if len(found) == count:
                 break

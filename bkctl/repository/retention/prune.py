@@ -84,7 +84,7 @@ class PrunePlan(Struct, frozen=True):
 
     @property
     def removals(self) -> tuple[Decision, ...]:
-        """The decisions to delete, in the order in which they are executed."""
+        """The decisions for the backups that are to be deleted, in the order of deletion."""
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
     def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
@@ -158,27 +158,32 @@ def plan_prune(
 class Removal(Struct, frozen=True):
     """The files affected by deleting a backup.
 
-    `own` are the files that will be deleted, and `present` are all files in the backup's directory.
+    - `own`: the backup's files, which will be deleted.
+    - `present`: all files in the backup's directory, including those that the user put there.
     """
 
     own: tuple[ObjectInfo, ...]
     present: tuple[ObjectInfo, ...]
 
     def decide(self, backup: BackupSummary, kind: DirectoryKind, why: str) -> Decision:
-        """Return the decision to remove `backup`."""
+        """Return the prune plan's entry for deleting `backup`, with `why` as the reason."""
         size = sum(info.size for info in self.own)
         others = max(0, len(self.present) - len(self.own))
         return Decision(backup, kind, False, (why,), len(self.own), size, others)
 
 
 def list_removal(storage: Storage, name: str) -> Removal:
-    """List what the removal of a backup would delete."""
+    """List the files that deleting the backup `name` would remove, and all
+    files in its directory.
+    """
     backup_dir = BackupDir(storage, name)
     return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
 def classify_finished(backup: BackupSummary) -> DirectoryKind:
-    """Classify a directory that has a backupmeta."""
+    """Return whether pruning treats a directory with a backupmeta as a valid or
+    a corrupt backup.
+    """
     return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
 
@@ -200,8 +205,8 @@ def _judge_with_file_check(
         if not new or all(each.is_kept for each in verdicts):
             return catalog, verdicts
         counted |= {backup.name for backup in new}
-        if lacking := find_backups_with_missing_files(storage, new):
-            backups |= lacking
+        if incomplete := find_backups_with_missing_files(storage, new):
+            backups |= incomplete
             catalog = Catalog.of(catalog.url, backups.values())
 
 

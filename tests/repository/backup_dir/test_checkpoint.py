@@ -1,4 +1,4 @@
-"""Records of finished ranges: shared by small ones, and written anew where a part is redone."""
+"""Checkpoint files: small key ranges share one, which is rewritten if some ranges are redone."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def test_ranges_are_read_back_in_key_order(tmp_path: Path) -> None:
     assert write_checkpoints(storage, "b", []) == set()
 
 
-def test_a_record_is_of_so_many_files_or_of_one_range(tmp_path: Path) -> None:
+def test_a_record_has_a_limited_number_of_files_or_one_range(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path)
     ranges = [finished(0, 1000), finished(1, 1000), finished(2, 5000), finished(3), finished(4)]
     assert len(write_checkpoints(storage, "b", ranges)) == 4
     assert read(storage) == ranges
 
 
-def test_a_damaged_record_is_passed_over(tmp_path: Path) -> None:
+def test_a_corrupt_record_is_skipped(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path)
     write_checkpoints(storage, "b", [finished(1)])
     write_checkpoints(storage, "b", [finished(2)])
@@ -65,7 +65,7 @@ def test_a_damaged_record_is_passed_over(tmp_path: Path) -> None:
     assert len(read_checkpoints(storage, "b")) == 1
 
 
-def test_a_record_of_one_range_alone_is_read_and_kept(tmp_path: Path) -> None:
+def test_an_old_single_range_record_is_read_and_kept(tmp_path: Path) -> None:
     storage, one = LocalStorage(tmp_path), finished(1)
     (name,) = write_checkpoints(storage, "b", [one])
     alone = json.dumps(json.loads(storage.read(name, 1 << 20))["ranges"][0]).encode()
@@ -78,7 +78,7 @@ def test_a_record_of_one_range_alone_is_read_and_kept(tmp_path: Path) -> None:
     assert storage.read(name, 1 << 20) == alone
 
 
-def test_what_a_kept_record_tells_is_kept_and_nothing_else(tmp_path: Path) -> None:
+def test_kept_records_list_only_the_reused_ranges(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path)
     write_checkpoints(storage, "b", [finished(i) for i in range(3)])
     write_checkpoints(storage, "b", [finished(i) for i in range(3, 6)])

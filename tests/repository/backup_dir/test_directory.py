@@ -49,7 +49,7 @@ def scratch(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_published_backup_is_complete_and_tells_what_it_holds(
+def test_a_finalized_backup_is_complete_and_lists_its_contents(
     storage: LocalStorage, scratch: Path
 ) -> None:
     backup_dir = BackupDir(storage, "full")
@@ -84,20 +84,20 @@ def test_a_name_is_used_once(storage: LocalStorage, scratch: Path) -> None:
     assert backup_dir.read_claim() == b""
 
 
-def test_a_folder_of_other_files_is_not_claimed(storage: LocalStorage) -> None:
+def test_a_backup_cannot_start_in_a_directory_with_other_files(storage: LocalStorage) -> None:
     storage.write("full/notes/x", b"")
     with pytest.raises(UsageError, match=r"\(such as full/notes/x\) but no backup\.lock.*--name"):
         BackupDir(storage, "full").claim(b"")
     assert [info.name for info in storage.list()] == ["full/notes/x"]
 
 
-def test_a_backup_of_br_without_a_lock_is_not_claimed(storage: LocalStorage) -> None:
+def test_a_backup_cannot_start_over_a_br_backup_without_a_lock(storage: LocalStorage) -> None:
     storage.write("full/backupmeta", b"")
     with pytest.raises(UsageError, match="already exists"):
         BackupDir(storage, "full").claim(b"")
 
 
-def test_of_two_runs_into_one_name_exactly_one_gets_it(storage: LocalStorage) -> None:
+def test_exactly_one_of_two_concurrent_runs_reserves_a_name(storage: LocalStorage) -> None:
     barrier = threading.Barrier(4)
     outcomes: list[str] = []
 
@@ -169,7 +169,7 @@ def assert_whole_or_unfinished(root: Path) -> bool:
 
 
 @pytest.mark.parametrize("after", [False, True])
-def test_a_run_cut_anywhere_leaves_no_backupmeta_with_files_missing(
+def test_an_interrupted_run_leaves_no_backupmeta_with_files_missing(
     tmp_path: Path, scratch: Path, after: bool
 ) -> None:
     steps = 6
@@ -186,7 +186,7 @@ def test_a_run_cut_anywhere_leaves_no_backupmeta_with_files_missing(
 
 
 @pytest.mark.parametrize("after", [False, True])
-def test_a_deletion_cut_anywhere_leaves_no_backupmeta_with_files_missing(
+def test_an_interrupted_deletion_leaves_no_backupmeta_with_files_missing(
     tmp_path: Path, scratch: Path, after: bool
 ) -> None:
     # The mark, backupmeta, two files and the report, staging, the lock.
@@ -205,7 +205,7 @@ def test_a_deletion_cut_anywhere_leaves_no_backupmeta_with_files_missing(
         assert storage.list_folders() == ()
 
 
-def test_nothing_is_published_when_a_file_is_missing_or_short(
+def test_finalizing_fails_if_a_file_is_missing_or_truncated(
     storage: LocalStorage, scratch: Path
 ) -> None:
     backup_dir = BackupDir(storage, "full")
@@ -222,7 +222,7 @@ def test_nothing_is_published_when_a_file_is_missing_or_short(
     assert backup_dir.read_report() is None
 
 
-def test_a_backup_is_published_once(storage: LocalStorage, scratch: Path) -> None:
+def test_a_backup_is_finalized_only_once(storage: LocalStorage, scratch: Path) -> None:
     backup_dir = BackupDir(storage, "full")
     take_backup(backup_dir, scratch)
     with pytest.raises(StorageError, match="backupmeta: already exists"):
@@ -230,7 +230,7 @@ def test_a_backup_is_published_once(storage: LocalStorage, scratch: Path) -> Non
     assert backup_dir.read_meta() == meta_of(*FILES)
 
 
-def test_publishing_leaves_no_temporary_files(storage: LocalStorage, tmp_path: Path) -> None:
+def test_finalizing_leaves_no_temporary_files(storage: LocalStorage, tmp_path: Path) -> None:
     backup_dir = BackupDir(storage, "full")
     backup_dir.claim(b"")
     (storage.staging_dir("full") / "left").write_bytes(b"")
@@ -249,7 +249,7 @@ def test_a_failed_run_leaves_its_report_and_no_backup(storage: LocalStorage) -> 
 
 
 @pytest.mark.parametrize("name", ["backupmeta", "backup.lock", "report.json", "../x", "a/b", ""])
-def test_a_file_cannot_take_another_ones_name(
+def test_a_file_cannot_be_saved_under_the_name_of_another_file(
     storage: LocalStorage, scratch: Path, name: str
 ) -> None:
     (scratch / "x").write_bytes(b"")
@@ -259,12 +259,12 @@ def test_a_file_cannot_take_another_ones_name(
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", ".hidden"])
-def test_a_name_that_cannot_be_a_backups_is_refused(storage: LocalStorage, name: str) -> None:
+def test_an_invalid_backup_name_is_rejected(storage: LocalStorage, name: str) -> None:
     with pytest.raises(UsageError, match="backup name"):
         BackupDir(storage, name)
 
 
-def test_a_backup_that_is_not_there_is_a_users_mistake(storage: LocalStorage) -> None:
+def test_a_missing_backup_is_a_usage_error(storage: LocalStorage) -> None:
     backup_dir = BackupDir(storage, "full")
     with pytest.raises(UsageError, match="backup full does not exist"):
         backup_dir.read_meta()
@@ -274,7 +274,7 @@ def test_a_backup_that_is_not_there_is_a_users_mistake(storage: LocalStorage) ->
     assert BackupDir(storage, "other").read_claim() is None
 
 
-def test_damaged_descriptions_are_told_with_their_place(storage: LocalStorage) -> None:
+def test_corrupt_metadata_is_reported_with_its_location(storage: LocalStorage) -> None:
     backup_dir = BackupDir(storage, "full")
     storage.write("full/backupmeta", b"\xff\xff")
     storage.write("full/report.json", b"{")
@@ -285,7 +285,7 @@ def test_damaged_descriptions_are_told_with_their_place(storage: LocalStorage) -
         backup_dir.read_report()
 
 
-def test_index_objects_are_read_from_the_backups_own_folder(storage: LocalStorage) -> None:
+def test_index_objects_are_read_from_the_backup_directory(storage: LocalStorage) -> None:
     index = backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="backupmeta.datafile.1")])
     message = backup_pb2.BackupMeta(version=1, file_index=index)
     storage.write("full/backupmeta", message.SerializeToString())
@@ -296,7 +296,9 @@ def test_index_objects_are_read_from_the_backups_own_folder(storage: LocalStorag
     assert [file.name for file in BackupDir(storage, "full").read_meta().files] == ["x.sst"]
 
 
-def test_the_list_tells_backups_from_unfinished_ones(storage: LocalStorage, scratch: Path) -> None:
+def test_the_list_distinguishes_finished_and_unfinished_backups(
+    storage: LocalStorage, scratch: Path
+) -> None:
     take_backup(BackupDir(storage, "b-whole"), scratch)
     BackupDir(storage, "a-begun").claim(b"")
     storage.write("c-of-br/backupmeta", b"")
@@ -317,12 +319,12 @@ def test_the_list_tells_backups_from_unfinished_ones(storage: LocalStorage, scra
     ]
 
 
-def test_a_repository_that_is_not_there_is_an_error(storage: LocalStorage) -> None:
+def test_a_missing_repository_is_an_error(storage: LocalStorage) -> None:
     with pytest.raises(StorageError, match="repository: cannot be listed"):
         list_backups(storage)
 
 
-def test_a_backup_into_nothing_runs_to_its_end(scratch: Path) -> None:
+def test_a_backup_to_a_discarding_storage_completes(scratch: Path) -> None:
     backup_dir = BackupDir(NoopStorage(), "full")
     take_backup(backup_dir, scratch)
     assert not backup_dir.is_complete()

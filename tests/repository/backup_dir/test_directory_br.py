@@ -1,4 +1,4 @@
-"""Archives of a real br and TiKV are read as they are, by every command."""
+"""Every command reads backups in the formats of br and TiKV without conversion."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def test_an_iv_alone_does_not_make_a_file_encrypted(tmp_path: Path) -> None:
     assert bkctl("verify", "--level", "deep", "--storage", tmp_path / "copies").code == 0
 
 
-def test_an_archive_of_a_cluster_is_of_no_store(tmp_path: Path) -> None:
+def test_a_cluster_backup_has_no_store_id(tmp_path: Path) -> None:
     archive = of_txn(tmp_path / "b").publish()
     [listed] = bkctl("list", "--storage", archive, "--json").document["backups"]
     assert listed["store_id"] is None
     assert "region" in bkctl("show", "b", "--storage", archive).stdout
 
 
-def test_what_begins_at_its_end_is_full(tmp_path: Path) -> None:
+def test_a_backup_whose_start_equals_its_end_is_full(tmp_path: Path) -> None:
     archive = of_txn(tmp_path / "b")
     archive.meta.start_version = archive.meta.end_version
     for file in archive.meta.files:
@@ -60,7 +60,7 @@ def test_what_begins_at_its_end_is_full(tmp_path: Path) -> None:
     assert bkctl("get", "62", "--storage", archive.folder).code == 0
 
 
-def test_an_encrypted_description_is_told_from_others(tmp_path: Path) -> None:
+def test_an_encrypted_backupmeta_is_recognized(tmp_path: Path) -> None:
     archive = of_txn(tmp_path / "b", KEY).publish()
     plain = (archive / "backupmeta").read_bytes()
     for number in range(20):
@@ -73,7 +73,7 @@ def test_an_encrypted_description_is_told_from_others(tmp_path: Path) -> None:
         assert listed["state"] == "complete"
 
 
-def test_files_that_are_encrypted_want_their_key(tmp_path: Path) -> None:
+def test_encrypted_files_require_their_key(tmp_path: Path) -> None:
     archive = of_txn(tmp_path / "b", KEY).publish()
     assert "encrypted" in bkctl("show", "b", "--storage", archive).stdout
     refused = bkctl("verify", "--level", "deep", "--storage", archive)
@@ -85,7 +85,7 @@ def test_files_that_are_encrypted_want_their_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_damage_is_not_taken_for_encryption(lost: int, tmp_path: Path) -> None:
+def test_corruption_is_not_mistaken_for_encryption(lost: int, tmp_path: Path) -> None:
     archive = of_txn(tmp_path / "b").publish()
     for path in sorted((archive / "1").iterdir())[:lost]:
         path.write_bytes(path.read_bytes()[:-8] + bytes(8))
@@ -108,7 +108,7 @@ def of_raw_v2(folder: Path) -> BrArchive:
     return archive
 
 
-def test_raw_pairs_of_api_v2_need_no_end(tmp_path: Path) -> None:
+def test_api_v2_rawkv_backups_need_no_end_timestamp(tmp_path: Path) -> None:
     archive = of_raw_v2(tmp_path / "b").publish()
     verified = bkctl("verify", "--level", "deep", "--storage", archive)
     assert verified.code == 0, verified.stdout
@@ -121,7 +121,7 @@ def test_raw_pairs_of_api_v2_need_no_end(tmp_path: Path) -> None:
     assert restored.code == 0, restored.stderr
 
 
-def test_pairs_without_an_end_are_compared_with_no_store(tmp_path: Path) -> None:
+def test_a_backup_without_an_end_ts_cannot_be_compared_with_a_store(tmp_path: Path) -> None:
     archive = of_raw_v2(tmp_path / "b").publish()
     with TikvStore(tmp_path / "store", api_version=API_V2) as store:
         pass
@@ -156,7 +156,7 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return of_tables(tmp_path / "b", indexed=request.param).publish()
 
 
-def test_what_older_versions_of_br_stumble_over_is_told(tmp_path: Path) -> None:
+def test_incompatibility_with_older_br_versions_is_reported(tmp_path: Path) -> None:
     archive = of_tables(tmp_path / "b", indexed=False)
     assert (
         bkctl("list", "--storage", archive.publish(), "--json").document["backups"][0]["br_since"]
@@ -178,14 +178,14 @@ def everything(folder: Path) -> dict[str, bytes]:
     }
 
 
-def test_all_that_belongs_to_an_archive_is_copied(tables: Path, tmp_path: Path) -> None:
+def test_all_files_of_a_backup_are_copied(tables: Path, tmp_path: Path) -> None:
     assert bkctl("verify", "--storage", tables).code == 0
     copied = bkctl("copy", tables, tmp_path / "copies")
     assert copied.code == 0, copied.stdout + copied.stderr
     assert everything(tmp_path / "copies" / "b") == everything(tables)
 
 
-def test_every_object_beside_backupmeta_is_verified(tables: Path, tmp_path: Path) -> None:
+def test_every_additional_metadata_file_is_verified(tables: Path, tmp_path: Path) -> None:
     objects = sorted(tables.glob("backupmeta.*"))
     assert len(objects) in (1, 4)
     for path in objects:
@@ -211,7 +211,7 @@ def refusal(archive: BrArchive) -> str:
     return verified.stdout
 
 
-def test_copies_of_whole_files_are_refused_by_name(tmp_path: Path) -> None:
+def test_file_mode_backups_are_rejected_with_the_reason(tmp_path: Path) -> None:
     marked = of_txn(tmp_path / "marked")
     marked.meta.mode = backup_pb2.FILE
     inline = BrArchive(tmp_path / "inline")
@@ -223,7 +223,7 @@ def test_copies_of_whole_files_are_refused_by_name(tmp_path: Path) -> None:
         assert "was taken in br's mode FILE" in refusal(archive)
 
 
-def test_what_a_newer_br_may_write_is_refused_by_name(tmp_path: Path) -> None:
+def test_metadata_of_a_newer_br_is_rejected_with_the_reason(tmp_path: Path) -> None:
     unknown = of_txn(tmp_path / "unknown")
     unknown.meta.MergeFromString(b"\xda\x01\x01a")
     assert "unknown protobuf field 27" in refusal(unknown)

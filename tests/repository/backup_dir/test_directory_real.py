@@ -1,4 +1,4 @@
-"""The archives that a real br took of a real TiKV, read by every command."""
+"""Every command reads the backups that a real br took of a real TiKV cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def archive(request: pytest.FixtureRequest) -> Path:
     return path
 
 
-def test_they_are_whole_and_come_back(archive: Path, tmp_path: Path) -> None:
+def test_real_backups_are_valid_and_can_be_restored(archive: Path, tmp_path: Path) -> None:
     assert f"{KVS[archive.name]:,} kvs" in bkctl("list", "--storage", archive).stdout
     assert "encrypted" not in bkctl("show", archive.name, "--storage", archive).stdout
     assert bkctl("copy", archive, tmp_path / "copies").code == 0

@@ -1,4 +1,4 @@
-"""A backup's marks: changed in one step each, and never lost to damage."""
+"""A backup's pin and tags change atomically, and a corrupt file never unpins the backup."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def add(tag: str) -> Marks:
     return Marks(False, (tag,))
 
 
-def test_marks_are_there_once_changed_and_gone_with_the_last(storage: LocalStorage) -> None:
+def test_the_tags_file_exists_only_while_there_is_a_pin_or_tag(storage: LocalStorage) -> None:
     backup = BackupDir(storage, "b")
     assert read_marks(storage, backup) == NO_MARKS
     marks = Marks(True, ("audit", "monthly"))
@@ -42,7 +42,7 @@ def test_marks_are_there_once_changed_and_gone_with_the_last(storage: LocalStora
     assert storage.stat("b/tags.json") is None
 
 
-def test_of_many_changes_at_once_all_count(storage: LocalStorage) -> None:
+def test_no_concurrent_change_is_lost(storage: LocalStorage) -> None:
     backup = BackupDir(storage, "b")
     barrier = threading.Barrier(6)
 
@@ -67,7 +67,7 @@ def test_of_many_changes_at_once_all_count(storage: LocalStorage) -> None:
         b'{"pinned": false, "tags": ' + b"[" * 9000,
     ],
 )
-def test_marks_that_cannot_be_read_count_as_a_pin(storage: LocalStorage, content: bytes) -> None:
+def test_an_unreadable_tags_file_counts_as_a_pin(storage: LocalStorage, content: bytes) -> None:
     backup = BackupDir(storage, "b")
     storage.write("b/tags.json", content)
     with pytest.raises(CorruptionError, match="is treated as pinned"):
@@ -77,12 +77,12 @@ def test_marks_that_cannot_be_read_count_as_a_pin(storage: LocalStorage, content
 
 
 @pytest.mark.parametrize("tag", ["", "a b", "a,b", "a\n", "x" * 65, "\x1b[1m"])
-def test_what_can_be_no_tag(tag: str) -> None:
+def test_invalid_tags_are_rejected(tag: str) -> None:
     with pytest.raises(UsageError, match="invalid tag"):
         check_tag(tag)
 
 
-def test_there_are_so_many_tags_at_most(storage: LocalStorage) -> None:
+def test_the_number_of_tags_is_limited(storage: LocalStorage) -> None:
     many = Marks(False, tuple(map(str, range(MAX_TAGS + 1))))
     with pytest.raises(UsageError, match="more than 32 tags"):
         change_marks(storage, BackupDir(storage, "b"), lambda _: many)

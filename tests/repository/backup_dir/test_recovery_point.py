@@ -1,4 +1,4 @@
-"""Through when keys are complete, held against a model that goes key by key."""
+"""Recovery points of key ranges, compared with a model that tracks each key separately."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def of_keys(through: RecoveryPoints) -> list[int]:
 
 
 @given(st.lists(backups, max_size=6))
-def test_a_chain_is_complete_through_what_each_of_its_keys_is(
+def test_recovery_points_of_a_chain_match_a_per_key_model(
     chain: list[list[tuple[int, int | None, bool] | None]],
 ) -> None:
     through, expected = NOT_COMPLETE, [0] * len(KEYS)
@@ -70,14 +70,16 @@ def test_a_chain_is_complete_through_what_each_of_its_keys_is(
 
 
 @given(st.lists(st.tuples(st.sampled_from(TIMES), st.sets(st.sampled_from(CELLS))), max_size=6))
-def test_of_what_is_told_of_a_key_the_least_counts(told: list[tuple[int, set[KeyRange]]]) -> None:
+def test_a_key_gets_the_earliest_of_its_recovery_points(
+    told: list[tuple[int, set[KeyRange]]],
+) -> None:
     through = RecoveryPoints.of((ts, KeySet.of(cells)) for ts, cells in told)
     expected = [min((ts for ts, own in told if cell in own), default=0) for cell in CELLS]
     assert of_keys(through) == expected
 
 
 @given(backups, st.lists(st.sampled_from(TIMES), min_size=len(CELLS), max_size=len(CELLS)))
-def test_what_is_covered_tells_of_each_key_what_it_is_complete_through(
+def test_covered_ranges_are_annotated_with_their_recovery_points(
     backup: list[tuple[int, int | None, bool] | None], times: list[int]
 ) -> None:
     through = RecoveryPoints.of(
@@ -90,6 +92,6 @@ def test_what_is_covered_tells_of_each_key_what_it_is_complete_through(
         assert [(each.start_ts, each.through, each.is_compared) for each in own] == expected
 
 
-def test_no_keys_are_complete_through_no_time() -> None:
+def test_an_empty_key_set_has_no_recovery_point() -> None:
     """As nothing is known of them, nothing may be built on them."""
     assert RecoveryPoints.of([(10, KeySet.of(CELLS))]).least(KeySet(())) == 0

@@ -115,11 +115,11 @@ def test_a_time_that_is_not_known_is_left_empty() -> None:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(REPORTS)
-def test_what_is_written_is_read_back(report: Report) -> None:
+def test_encoding_and_decoding_round_trips(report: Report) -> None:
     assert Report.from_json(report.to_json(), "x") == report
 
 
-def test_unknown_fields_are_skipped_and_optional_ones_may_miss() -> None:
+def test_unknown_fields_are_skipped_and_optional_ones_may_be_absent() -> None:
     document = REPORT.to_json_dict()
     document["new"] = {"a": [1]}
     for name in ("skipped", "gaps", "storage", "started_at", "codec"):
@@ -156,7 +156,9 @@ def test_unknown_fields_are_skipped_and_optional_ones_may_miss() -> None:
         ("pace", {"step": 1, "bytes": [], "slowest": [1]}),
     ],
 )
-def test_a_field_of_another_kind_is_corruption_that_names_it(field: str, value: object) -> None:
+def test_a_field_of_the_wrong_type_is_named_in_a_corruption_error(
+    field: str, value: object
+) -> None:
     document = REPORT.to_json_dict()
     document[field] = value
     with pytest.raises(CorruptionError, match=rf"here.*(field {field}|start_key|total)"):
@@ -166,6 +168,6 @@ def test_a_field_of_another_kind_is_corruption_that_names_it(field: str, value: 
 @pytest.mark.parametrize(
     "data", [b"", b"{", b"[]", b"1", b"\xff", b"[" * 100_000, b'{"seconds": ' + b"9" * 9999 + b"}"]
 )
-def test_what_is_no_report_is_corruption(data: bytes) -> None:
+def test_an_invalid_report_raises_a_corruption_error(data: bytes) -> None:
     with pytest.raises(CorruptionError, match="x: "):
         Report.from_json(data, "x")

@@ -17,11 +17,13 @@ from bkctl.store.datadir.store_ident import API_V1, API_V2
         (backup_pb2.BackupMeta(br_version="BR\nRelease Version: v7.5.0"), "full"),
     ],
 )
-def test_the_layout_is_told_by_the_marks(head: backup_pb2.BackupMeta, layout: str) -> None:
+def test_the_layout_is_detected_from_the_header_fields(
+    head: backup_pb2.BackupMeta, layout: str
+) -> None:
     assert detect_layout(head) == layout
 
 
-def test_what_to_mind_is_pointed_to() -> None:
+def test_the_br_command_hint_refers_to_known_caveats() -> None:
     assert describe_br_reader("txn", API_V2, is_encrypted=False) == "br restore txn"
     assert "see docs/br.md" in describe_br_reader("txn", API_V1, is_encrypted=True)
     assert "see docs/br.md" in describe_br_reader("raw", API_V2, is_encrypted=False)

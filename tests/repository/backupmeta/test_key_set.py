@@ -1,4 +1,4 @@
-"""Sets of keys behave as sets: against plain sets of the keys themselves."""
+"""KeySet operations, compared with Python sets of the individual keys."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def points(ranges: list[KeyRange]) -> set[bytes]:
 
 
 @given(RANGES, RANGES)
-def test_sets_of_keys_are_sets(one: list[KeyRange], other: list[KeyRange]) -> None:
+def test_key_set_operations_match_python_sets(one: list[KeyRange], other: list[KeyRange]) -> None:
     ours, theirs = KeySet.of(one), KeySet.of(other)
     for found, expected in (
         (ours, points(one)),
@@ -44,7 +44,9 @@ def test_sets_of_keys_are_sets(one: list[KeyRange], other: list[KeyRange]) -> No
 
 
 @given(RANGES, st.builds(KeyRange, st.sampled_from(POINTS), st.sampled_from(POINTS)))
-def test_what_lies_in_a_range_is_what_both_have(ranges: list[KeyRange], keys: KeyRange) -> None:
+def test_limiting_a_set_to_a_range_is_an_intersection(
+    ranges: list[KeyRange], keys: KeyRange
+) -> None:
     ours, asked = KeySet.of(ranges), KeySet.of([keys])
     assert ours.within(keys) == ours & asked
     if asked:
@@ -52,7 +54,7 @@ def test_what_lies_in_a_range_is_what_both_have(ranges: list[KeyRange], keys: Ke
         assert ours.has(keys) == (not asked - ours)
 
 
-def test_texts_show_the_first_ranges() -> None:
+def test_a_formatted_key_set_shows_the_first_ranges() -> None:
     assert str(ALL_KEYS) == "[, )"
     assert str(NO_KEYS) == ""
     many = KeySet.of(KeyRange(bytes([2 * i]), bytes([2 * i + 1])) for i in range(5))

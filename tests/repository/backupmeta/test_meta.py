@@ -74,7 +74,7 @@ def message_of(meta: BackupMeta) -> backup_pb2.BackupMeta:
 
 
 @given(st.binary(), st.integers(0, 40))
-def test_an_open_end_lies_behind_the_last_key_and_is_infinity(rest: bytes, leading: int) -> None:
+def test_an_open_end_sorts_after_the_last_key_and_is_unbounded(rest: bytes, leading: int) -> None:
     last_key = b"\xff" * leading + rest
     end_key = open_end(last_key)
     assert end_key > last_key
@@ -82,7 +82,7 @@ def test_an_open_end_lies_behind_the_last_key_and_is_infinity(rest: bytes, leadi
 
 
 @given(st.binary(max_size=15) | st.binary(min_size=1).map(lambda key: key + b"a"))
-def test_other_ends_are_what_they_say(end_key: bytes) -> None:
+def test_ordinary_end_keys_are_unchanged(end_key: bytes) -> None:
     assert replace(a_file(), end_key=end_key).keys.end_key == end_key
 
 
@@ -113,7 +113,7 @@ def test_a_real_backupmeta_is_read() -> None:
 
 
 @given(METAS)
-def test_what_is_written_is_read_back(meta: BackupMeta) -> None:
+def test_encoding_and_decoding_round_trips(meta: BackupMeta) -> None:
     files = sorted(meta.files, key=lambda file: (file.cf, file.start_key, file.name))
     assert decode_meta(encode_meta(meta), "x") == replace(meta, files=tuple(files))
 
@@ -182,7 +182,7 @@ def test_an_index_object_that_differs_from_its_hash_is_corruption() -> None:
         decode_meta(data, "x", objects.read)
 
 
-def test_an_index_object_without_a_hash_is_taken() -> None:
+def test_an_index_object_without_a_hash_is_accepted() -> None:
     objects = Objects()
     objects.put("node", backup_pb2.MetaFile())
     data = indexed(backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node")]))
@@ -200,7 +200,7 @@ def test_an_index_needs_its_objects_and_cannot_be_encrypted() -> None:
         decode_meta(data, "x", lambda name: b"")
 
 
-def test_what_reading_an_index_object_raises_passes_through() -> None:
+def test_errors_from_reading_an_index_object_propagate() -> None:
     def refuse(name: str) -> bytes:
         raise StorageError(f"{name}: gone")
 
@@ -209,13 +209,13 @@ def test_what_reading_an_index_object_raises_passes_through() -> None:
         decode_meta(data, "x", refuse)
 
 
-def test_an_index_that_goes_in_a_circle_is_refused() -> None:
+def test_a_cyclic_index_is_rejected() -> None:
     circle = backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node")])
     with pytest.raises(CorruptionError, match="lists node twice"):
         decode_meta(indexed(circle), "x", lambda name: bytes(circle.SerializeToString()))
 
 
-def test_an_index_that_goes_ever_deeper_is_refused() -> None:
+def test_an_index_of_unbounded_depth_is_rejected() -> None:
     read: list[str] = []
 
     def deeper(name: str) -> bytes:
@@ -230,7 +230,7 @@ def test_an_index_that_goes_ever_deeper_is_refused() -> None:
     assert len(read) == MAX_INDEX_DEPTH
 
 
-def test_an_index_that_grows_without_end_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_index_of_unbounded_size_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     entries = [backup_pb2.File(name=str(number)) for number in range(11)]
     data = indexed(backup_pb2.MetaFile(meta_files=entries))
     # DDL jobs, which are passed over, make a node of any length.
@@ -258,7 +258,9 @@ def test_an_index_that_grows_without_end_is_refused(monkeypatch: pytest.MonkeyPa
         (replace(a_file(), cf="c" * 65), "column family"),
     ],
 )
-def test_a_file_that_makes_no_sense_is_corruption_on_one_line(file: BackupFile, why: str) -> None:
+def test_an_invalid_file_entry_raises_a_one_line_corruption_error(
+    file: BackupFile, why: str
+) -> None:
     with pytest.raises(CorruptionError, match=why) as e:
         decode_meta(encode_meta(a_meta(file)), "here")
     assert str(e.value).startswith("here: ")
@@ -279,7 +281,7 @@ def test_unknown_versions_are_refused() -> None:
                 decode_meta(message.SerializeToString(), "x")
 
 
-def test_a_cut_backupmeta_is_refused_or_holds_less() -> None:
+def test_a_truncated_backupmeta_is_rejected_or_has_fewer_entries() -> None:
     data = encode_meta(a_meta(*(a_file(f"{number}.sst") for number in range(3))))
     for length in range(len(data)):
         try:
@@ -290,7 +292,7 @@ def test_a_cut_backupmeta_is_refused_or_holds_less() -> None:
 
 
 @given(st.binary(max_size=300), st.binary(max_size=100))
-def test_garbage_is_corruption_and_nothing_else(data: bytes, node: bytes) -> None:
+def test_garbage_raises_only_corruption_errors(data: bytes, node: bytes) -> None:
     try:
         decode_meta(data, "x", lambda name: node)
     except CorruptionError as e:
@@ -298,7 +300,7 @@ def test_garbage_is_corruption_and_nothing_else(data: bytes, node: bytes) -> Non
 
 
 @given(METAS, st.data())
-def test_a_changed_backupmeta_is_corruption_or_another(
+def test_a_modified_backupmeta_parses_or_raises_a_corruption_error(
     meta: BackupMeta, data: st.DataObject
 ) -> None:
     encoded = bytearray(encode_meta(meta))

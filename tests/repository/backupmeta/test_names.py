@@ -30,7 +30,7 @@ def test_every_file_name_is_an_object_name(raw_start_key: bytes, number: int) ->
     check_name(backup_file_name(number, number, number, raw_start_key, number, "write"))
 
 
-def test_default_names_tell_time_and_kind() -> None:
+def test_default_names_contain_the_time_and_kind() -> None:
     end_ts = 1_795_428_900_000 << 18
     assert default_backup_name(end_ts, "full") == "20261123T101500.000Z-full"
     assert default_backup_name(end_ts + (7 << 18) + 99, "incr") == "20261123T101500.007Z-incr"
@@ -48,7 +48,7 @@ def test_default_names_sort_by_time(stamps: list[int]) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "before-upgrade", "20261123T101500.000Z-full", "ü 1"])
-def test_plain_names_can_be_given(name: str) -> None:
+def test_ordinary_names_are_accepted(name: str) -> None:
     check_backup_name(name)
 
 
@@ -62,7 +62,7 @@ def test_other_names_are_refused_on_one_line(name: str) -> None:
 
 
 @given(st.text())
-def test_a_name_that_passes_is_one_part_of_an_object_name(name: str) -> None:
+def test_a_valid_name_is_a_single_path_component(name: str) -> None:
     try:
         check_backup_name(name)
     except UsageError:
@@ -71,7 +71,7 @@ def test_a_name_that_passes_is_one_part_of_an_object_name(name: str) -> None:
     assert "/" not in name
 
 
-def test_no_new_backup_is_called_as_the_newest_is() -> None:
+def test_a_new_backup_cannot_be_named_latest() -> None:
     check_backup_name("latest")
     with pytest.raises(UsageError, match="'latest': that name always means the newest"):
         check_new_name("latest")

@@ -1,4 +1,4 @@
-"""Chains: which backup builds on which, and what a name or a time resolves to."""
+"""Backup chains: which backup depends on which, and which one a name or a time selects."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ def test_a_chain_is_the_full_backup_and_its_incrementals_in_order() -> None:
     assert names(repository.resolve("full")) == ["full"]
 
 
-def test_a_copy_beside_the_base_that_is_named_does_not_take_its_place() -> None:
+def test_a_copy_does_not_replace_the_recorded_base() -> None:
     copied = backup("full-save", 0, 10, same_as=("full",))
     incremental = backup("one", 10, 20, base="full", base_end_ts=10)
     assert names(catalog(FULL, copied, incremental).resolve("one")) == ["full", "one"]
 
 
-def test_a_base_that_was_taken_anew_is_another_one() -> None:
+def test_a_new_backup_with_the_name_of_the_base_is_not_the_base() -> None:
     incremental = backup("one", 10, 20, base="full", base_end_ts=10, base_sha256=b"then")
     same, other = (backup("full", 0, 10, sha256=sha256) for sha256 in (b"then", b"now"))
     merged = backup("merged", 0, 10, sha256=b"made", same_as=("full",), is_merged=True)
@@ -72,7 +72,7 @@ def test_a_base_that_was_taken_anew_is_another_one() -> None:
             catalog(other, base, incremental).resolve("one")
 
 
-def test_raw_pairs_build_on_the_base_that_they_name() -> None:
+def test_a_rawkv_backup_depends_on_its_recorded_base() -> None:
     """Of those with one end the preferred one is that made last; here it has other pairs."""
     full, other, merged = (
         backup(name, 0, 10, mode="raw", cf="default", created=created, same_as=same_as)
@@ -85,14 +85,14 @@ def test_raw_pairs_build_on_the_base_that_they_name() -> None:
         catalog(other, incremental).resolve("i")
 
 
-def test_raw_pairs_build_on_those_of_their_column_family() -> None:
+def test_a_rawkv_base_has_the_same_column_family() -> None:
     full = backup("a", 0, 10, mode="raw", cf="default")
     other = backup("b", 0, 10, mode="raw", cf="write")
     incremental = backup("i", 10, 20, mode="raw", cf="")
     assert names(catalog(full, other, incremental).resolve("i")) == ["a", "i"]
 
 
-def test_several_incrementals_may_build_on_one() -> None:
+def test_several_incremental_backups_may_share_a_base() -> None:
     branch = backup("branch", 10, 40)
     repository = catalog(FULL, ONE, TWO, branch)
     assert drawn(repository.chains.roots) == [("full", [("one", [("two", [])]), ("branch", [])])]
@@ -124,24 +124,24 @@ def test_a_base_is_of_the_same_data_and_finished(other: dict[str, object]) -> No
 
 
 @pytest.mark.parametrize("unknown", [{"store_id": None}, {"cluster_id": None}, {"window": None}])
-def test_what_is_not_known_keeps_no_backups_apart(unknown: dict[str, object]) -> None:
+def test_unknown_properties_do_not_rule_out_a_base(unknown: dict[str, object]) -> None:
     base = backup("base", 0, 10, **unknown)
     assert names(catalog(base, ONE).resolve("one")) == ["base", "one"]
 
 
-def test_of_two_bases_a_whole_full_one_is_taken() -> None:
+def test_a_valid_full_backup_is_the_preferred_base() -> None:
     again = backup("again", 0, 20, created=1.0)
     assert names(catalog(FULL, ONE, TWO, again).resolve("two")) == ["again", "two"]
     broken = structs.replace(again, state=BackupState.DAMAGED)
     assert names(catalog(FULL, ONE, TWO, broken).resolve("two")) == ["full", "one", "two"]
 
 
-def test_a_damaged_base_stays_in_the_chain() -> None:
+def test_a_corrupt_base_stays_in_the_chain() -> None:
     broken = structs.replace(ONE, state=BackupState.DAMAGED)
     assert names(catalog(FULL, broken, TWO).resolve()) == ["full", "one", "two"]
 
 
-def test_what_ends_before_it_begins_has_no_base_and_is_none() -> None:
+def test_a_backup_that_ends_before_its_start_is_in_no_chain() -> None:
     turned = backup("turned", 30, 20)
     chains = catalog(FULL, ONE, TWO, turned).chains
     assert drawn(chains.roots) == [("full", [("one", [("two", [])])]), ("turned", [])]
@@ -149,7 +149,7 @@ def test_what_ends_before_it_begins_has_no_base_and_is_none() -> None:
     assert catalog(FULL, TWO, turned).chains.is_orphan(TWO)
 
 
-def test_an_incremental_over_nothing_is_not_its_own_base() -> None:
+def test_a_backup_of_an_empty_time_range_is_not_its_own_base() -> None:
     empty, again = backup("empty", 10, 10), backup("again", 10, 10)
     repository = catalog(FULL, empty, again, ONE)
     assert names(repository.resolve("empty")) == ["full", "empty"]
@@ -169,25 +169,25 @@ def test_a_time_before_the_first_backup_is_refused() -> None:
         catalog(FULL, ONE).resolve(at=9)
 
 
-def test_latest_passes_over_what_is_not_complete() -> None:
+def test_latest_skips_incomplete_backups() -> None:
     unfinished = backup("unfinished", 0, 50, state=BackupState.UNFINISHED)
     broken = backup("broken", 0, 60, state=BackupState.DAMAGED)
     assert names(catalog(FULL, unfinished, broken).resolve("latest")) == ["full"]
 
 
-def test_of_backups_with_one_end_the_newest_is_one_that_can_be_restored() -> None:
+def test_latest_prefers_a_restorable_backup_on_a_tie() -> None:
     orphan = backup("zz", 25, 30)
     assert names(catalog(FULL, ONE, TWO, orphan).resolve()) == ["full", "one", "two"]
 
 
-def test_the_newest_of_several_stores_is_no_ones_guess() -> None:
+def test_latest_is_ambiguous_with_backups_of_several_stores() -> None:
     repository = catalog(FULL, backup("other", 0, 20, store_id=2))
     with pytest.raises(UsageError, match="several stores"):
         repository.resolve()
     assert names(repository.resolve("other")) == ["other"]
 
 
-def test_the_newest_of_one_of_several_stores_is_asked_for_by_its_id() -> None:
+def test_a_store_id_selects_the_latest_backup_of_that_store() -> None:
     other, later = backup("other", 0, 15, store_id=2), backup("later", 0, 40, store_id=3)
     repository = catalog(FULL, ONE, other, later)
     assert names(repository.resolve(store_id=1)) == ["full", "one"]
@@ -200,20 +200,20 @@ def test_the_newest_of_one_of_several_stores_is_asked_for_by_its_id() -> None:
         repository.resolve()
 
 
-def test_one_store_of_several_clusters_is_told_by_name() -> None:
+def test_a_store_id_shared_by_clusters_requires_a_backup_name() -> None:
     repository = catalog(FULL, backup("other", 0, 20, cluster_id=8))
     with pytest.raises(UsageError, match="choose one by its name"):
         repository.resolve(store_id=1)
 
 
-def test_what_there_is_of_one_store_has_all_that_it_builds_on() -> None:
+def test_the_catalog_of_one_store_includes_all_base_backups() -> None:
     base = backup("base", 0, 10, store_id=None)
     repository = catalog(base, ONE, backup("other", 0, 20, store_id=2)).of_store(1)
     assert [each.name for each in repository.backups] == ["base", "one"]
     assert not repository.chains.is_orphan(ONE)
 
 
-def test_names_that_are_none_are_refused_with_a_hint() -> None:
+def test_unknown_names_are_rejected_with_a_hint() -> None:
     repository = catalog(FULL, ONE)
     with pytest.raises(UsageError, match="did you mean full"):
         repository.resolve("ful")
@@ -260,7 +260,7 @@ def walked(nodes: tuple[ChainNode, ...]) -> Iterator[BackupSummary]:
 
 @pytest.mark.thorough
 @given(repositories())
-def test_every_backup_is_drawn_once_and_every_chain_is_without_gap(repository: Catalog) -> None:
+def test_every_backup_is_in_the_tree_once_and_no_chain_has_a_gap(repository: Catalog) -> None:
     chains = repository.chains
     assert sorted(names(list(walked(chains.roots)))) == names(list(repository.backups))
     for entry in repository.backups:

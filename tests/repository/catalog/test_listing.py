@@ -1,4 +1,4 @@
-"""Reading a repository: every folder is told for what it is."""
+"""Listing a repository classifies each directory and summarizes its backup."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def publish(storage: LocalStorage, name: str, start_ts: int = 0, end_ts: int = 1
     return backup_dir
 
 
-def test_a_published_backup_is_complete(storage: LocalStorage) -> None:
+def test_a_finalized_backup_is_complete(storage: LocalStorage) -> None:
     publish(storage, "b")
     (backup,) = read_catalog(storage).backups
     assert (backup.name, backup.state, backup.remark) == ("b", BackupState.COMPLETE, "")
@@ -109,7 +109,7 @@ def test_a_published_backup_is_complete(storage: LocalStorage) -> None:
     assert backup.created == 1005.0
 
 
-def test_a_claimed_folder_is_unfinished_and_its_owner_known(storage: LocalStorage) -> None:
+def test_a_started_backup_is_unfinished_and_names_its_process(storage: LocalStorage) -> None:
     BackupDir(storage, "b").claim(json.dumps(CLAIM).encode())
     (backup,) = read_catalog(storage).backups
     assert backup.state is BackupState.UNFINISHED
@@ -130,7 +130,7 @@ def test_a_failed_run_is_unfinished_and_shows_its_report(storage: LocalStorage) 
     assert (details.meta, details.chain) == (None, ())
 
 
-def test_an_unreadable_description_is_damage_and_says_why(storage: LocalStorage) -> None:
+def test_unreadable_backupmeta_is_listed_as_corrupt_with_a_reason(storage: LocalStorage) -> None:
     publish(storage, "b")
     storage.write("b/backupmeta", b"\xff\xff\xff")
     (backup,) = read_catalog(storage).backups
@@ -148,7 +148,7 @@ def test_an_unreadable_report_is_only_a_remark(storage: LocalStorage) -> None:
     assert "report.json" in backup.remark
 
 
-def test_without_a_report_nobody_can_tell_what_it_lacks(storage: LocalStorage) -> None:
+def test_completeness_is_unknown_without_a_report(storage: LocalStorage) -> None:
     meta = BackupMeta(7, "", (), 0, 10, br_version="bkctl 1", is_txn_kv=True)
     BackupDir(storage, "b").publish(meta, report("b"))
     storage.delete("b/report.json")
@@ -157,7 +157,9 @@ def test_without_a_report_nobody_can_tell_what_it_lacks(storage: LocalStorage) -
     assert "report.json is missing" in backup.remark
 
 
-def test_without_a_lock_the_report_tells_what_was_asked_for(storage: LocalStorage) -> None:
+def test_without_backup_lock_the_requested_range_comes_from_the_report(
+    storage: LocalStorage,
+) -> None:
     covered = (CoveredKeys(KeyRange(b"a", b"c"), 0), CoveredKeys(KeyRange(b"f", b"g"), 0))
     backup_dir = BackupDir(storage, "b")
     backup_dir.claim(b"{}")
@@ -170,22 +172,22 @@ def test_without_a_lock_the_report_tells_what_was_asked_for(storage: LocalStorag
 @pytest.mark.parametrize(
     "claim", [b"", b"[]", b"{}", b'{"pid": "x", "settings": 5}', b'{"host": "a\\u001b[1m"}']
 )
-def test_a_lock_may_hold_anything(storage: LocalStorage, claim: bytes) -> None:
+def test_backup_lock_may_have_arbitrary_contents(storage: LocalStorage, claim: bytes) -> None:
     BackupDir(storage, "b").claim(claim)
     (backup,) = read_catalog(storage).backups
     assert (backup.state, backup.claimed_by) == (BackupState.UNFINISHED, "")
 
 
-def test_numbers_of_a_lock_that_can_be_none_are_passed_over() -> None:
+def test_invalid_numbers_in_backup_lock_are_ignored() -> None:
     settings = b'{"mode": "txn", "start_ts": -5, "end_ts": 18446744073709551616}'
     assert parse_claim(b'{"pid": -1, "settings": ' + settings + b"}") == Claim(mode="txn")
 
 
-def test_no_lock_is_no_claim() -> None:
+def test_a_missing_backup_lock_parses_to_none() -> None:
     assert parse_claim(None) is None
 
 
-def test_other_folders_are_told_apart(storage: LocalStorage) -> None:
+def test_other_directories_are_distinguished_from_backups(storage: LocalStorage) -> None:
     storage.write("docs/readme", b"")
     storage.write(".hidden/backupmeta", b"")
     (backup,) = read_catalog(storage).backups
@@ -202,7 +204,9 @@ def test_an_empty_repository_is_empty_and_a_missing_one_an_error(
         read_catalog(LocalStorage(tmp_path / "nowhere"))
 
 
-def test_a_single_backup_has_its_folders_name(storage: LocalStorage, tmp_path: Path) -> None:
+def test_a_single_backup_is_named_after_its_directory(
+    storage: LocalStorage, tmp_path: Path
+) -> None:
     publish(storage, "b")
     storage.write("b/1/part_of_it", b"")
     single = LocalStorage(tmp_path / "repo" / "b")
@@ -243,7 +247,7 @@ def test_details_of_a_backup_without_files(storage: LocalStorage) -> None:
         inspect_backup(storage, "x")
 
 
-def test_origins_are_read_from_names() -> None:
+def test_store_and_region_are_parsed_from_file_names() -> None:
     origin = parse_origin(f"4/4_8_2_{HASH}_1633919546278_default.sst")
     assert origin is not None
     assert (origin.store_id, origin.region_id, origin.epoch_version, origin.cf) == (
@@ -255,7 +259,7 @@ def test_origins_are_read_from_names() -> None:
     assert parse_origin("v1_schema.sst") is None
 
 
-def test_the_store_may_be_a_files_folder() -> None:
+def test_the_store_id_may_be_the_directory_of_a_file() -> None:
     for name in (f"1/58_32_{HASH}_1797956176077_write.sst", "1/58_32_write.sst"):
         assert parse_origin(name) == FileOrigin(1, 58, 32, "write")
     assert parse_origin("58_32_write.sst") is None
@@ -263,7 +267,7 @@ def test_the_store_may_be_a_files_folder() -> None:
     assert file_column_family(file(cf="", name=f"1_2_3_{HASH}_4_write.sst")) == "write"
 
 
-def test_figures_by_family_and_region() -> None:
+def test_totals_by_column_family_and_region() -> None:
     files = [
         file(2, "write", start_key=b"a", end_key=b"m"),
         file(2, "default", start_key=b"a", end_key=b"m"),
@@ -279,7 +283,7 @@ def test_figures_by_family_and_region() -> None:
     assert (second.region_id, second.keys, second.totals.files) == (6, KeyRange(b"m", b""), 2)
 
 
-def test_a_flipped_bit_makes_no_older_backup_the_newest(storage: LocalStorage) -> None:
+def test_a_flipped_bit_does_not_make_an_older_backup_the_newest(storage: LocalStorage) -> None:
     publish(storage, "old", 0, 64)
     meta = publish(storage, "new", 0, 65).read_meta()
     storage.write("new/backupmeta", encode_meta(replace(meta, end_version=1)))

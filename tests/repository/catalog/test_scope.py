@@ -140,7 +140,7 @@ def test_latest_names_the_tables_that_it_is_missing(tmp_path):
     assert "does not have table `shop`.`items`" in bkctl("scan", "--storage", tmp_path).stderr
 
 
-def test_prune_keeps_the_cluster_backups_beside_later_ones_of_a_database(tmp_path):
+def test_prune_keeps_cluster_backups_despite_newer_database_backups(tmp_path):
     for day in range(1, 9):
         br_backup(tmp_path / f"all{day}", CLUSTER, day * DAY + 100)
         br_backup(tmp_path / f"shop{day}", SHOP, day * DAY + 200)

@@ -1,9 +1,9 @@
-"""All orders in which runs can meet in a storage, by running them: one call to it at a time.
+"""Run concurrent operations on a storage in every possible order of their storage calls.
 
-Each run is a thread that stops before every call. Of those that wait, one is let go on; which one,
-is tried out in every way. An order that comes to where another has been is not followed any
-further: the same objects are there by the same hands, and each run has seen the same since it
-began, or began anew after it had removed its own object.
+Each operation is a thread that pauses before every call. One paused thread at a time is resumed,
+and every choice is explored. An order is abandoned when it reaches a state that was already
+explored: the same objects exist, written by the same threads, and each thread has seen the same
+results since it started, or since it restarted after removing its own object.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The repository's lock: one holder, dead ones replaced, lost ones noticed."""
+"""The repository lock has one holder; stale locks are taken over and lost locks are detected."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def held_by(storage: Storage) -> Holder:
     return parse_holder(storage.read(NAME))
 
 
-def test_within_the_block_it_is_held_and_afterwards_gone(storage: LocalStorage) -> None:
+def test_the_lock_is_held_in_the_block_and_removed_afterwards(storage: LocalStorage) -> None:
     with repository_lock(storage, "backup"):
         holder = held_by(storage)
         assert (holder.command, holder.pid) == ("backup", os.getpid())
@@ -85,14 +85,14 @@ def test_a_storage_that_keeps_nothing_needs_no_lock() -> None:
         lock.check()
 
 
-def test_the_heart_beats_until_the_end(storage: LocalStorage) -> None:
+def test_heartbeats_continue_until_the_release(storage: LocalStorage) -> None:
     with repository_lock(storage, "backup", timing=Timing(heartbeat=0.001)):
         while held_by(storage).heartbeat < 3:
             os.sched_yield()
     assert storage.stat(NAME) is None
 
 
-def test_a_holder_elsewhere_that_was_seen_lately_is_left_alone(storage: LocalStorage) -> None:
+def test_a_remote_holder_with_a_recent_heartbeat_keeps_the_lock(storage: LocalStorage) -> None:
     storage.create(NAME, elsewhere().encode())
     clock = Clock()
     with pytest.raises(RepositoryLockedError, match="on host other, pid 77, since 2023-11-14"):
@@ -101,7 +101,7 @@ def test_a_holder_elsewhere_that_was_seen_lately_is_left_alone(storage: LocalSto
 
 
 @pytest.mark.parametrize("age", [1e6, -1e6])
-def test_a_holder_elsewhere_is_dead_when_its_heart_stood_still_long_enough(
+def test_a_remote_holder_is_dead_after_the_heartbeat_timeout(
     storage: LocalStorage, age: float
 ) -> None:
     storage.create(NAME, elsewhere().encode())
@@ -116,7 +116,7 @@ def test_a_holder_elsewhere_is_dead_when_its_heart_stood_still_long_enough(
     assert storage.stat(NAME) is None
 
 
-def test_an_old_lock_whose_heart_beats_after_all_is_left_alone(storage: LocalStorage) -> None:
+def test_an_old_lock_that_is_renewed_is_not_taken_over(storage: LocalStorage) -> None:
     """The clocks of two hosts may differ by days."""
     storage.create(NAME, elsewhere().encode())
     make_old(storage)
@@ -135,7 +135,7 @@ def test_an_old_lock_whose_heart_beats_after_all_is_left_alone(storage: LocalSto
     assert held_by(storage).heartbeat == 1
 
 
-def test_a_lock_that_is_let_go_while_it_is_watched_is_taken(storage: LocalStorage) -> None:
+def test_a_lock_that_is_released_while_watched_is_acquired(storage: LocalStorage) -> None:
     storage.create(NAME, elsewhere().encode())
     make_old(storage)
     timing = Timing(monotonic=Clock(), sleep=lambda seconds: storage.delete(NAME))
@@ -151,7 +151,7 @@ def test_a_dead_process_of_this_host_is_replaced_at_once(storage: LocalStorage) 
     assert held_by(storage).token != "dead"
 
 
-def test_of_many_that_find_a_dead_holder_exactly_one_takes_over(storage: LocalStorage) -> None:
+def test_exactly_one_of_many_runs_takes_over_a_stale_lock(storage: LocalStorage) -> None:
     for _ in range(10):
         storage.write(NAME, dead_here().encode())
         barrier = threading.Barrier(4)
@@ -209,7 +209,7 @@ class Unanswering(LocalStorage):
             raise StorageError("no answer")
 
 
-def test_a_check_renews_what_was_not_renewed_lately(storage: LocalStorage) -> None:
+def test_a_check_renews_the_lock_if_a_heartbeat_is_overdue(storage: LocalStorage) -> None:
     clock = Clock()
     with repository_lock(storage, "backup", timing=Timing(monotonic=clock)) as lock:
         beats = []
@@ -238,9 +238,7 @@ def test_a_heartbeat_without_an_answer_does_not_lose_the_lock(tmp_path: Path) ->
     "content",
     [b"", b"{", b"[1]", b"[" * 5000, b'{"pid": "x", "host": "a\\nb", "process_started": -1}'],
 )
-def test_a_lock_that_cannot_be_read_is_held_by_someone_unknown(
-    storage: LocalStorage, content: bytes
-) -> None:
+def test_an_unreadable_lock_has_an_unknown_holder(storage: LocalStorage, content: bytes) -> None:
     storage.create(NAME, content)
     clock = Clock()
     with pytest.raises(RepositoryLockedError, match="a run on an unknown host"):
@@ -249,7 +247,7 @@ def test_a_lock_that_cannot_be_read_is_held_by_someone_unknown(
     lock_on(storage, clock).acquire()
 
 
-def test_what_can_be_told_of_a_process() -> None:
+def test_the_liveness_of_a_holder_process_is_detected() -> None:
     here = this_process("x", 0.0)
     assert here.life() is Life.ALIVE
     assert parse_holder(here.encode()) == here

@@ -1,4 +1,4 @@
-"""Locks that exclude each other though each is an object of its own: never do both runs go on."""
+"""Conflicting repository locks exclude each other, although each is a separate storage object."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ ONE_LEFT: tuple[tuple[Lockable, ...], ...] = ((WHOLE,), (ONE,))
     ),
     ids=lambda locks: "-".join(lock.name.rpartition("/")[2] for lock in locks) or "none",
 )
-def test_in_no_order_do_two_go_on_that_exclude_each_other(
+def test_no_interleaving_lets_two_conflicting_runs_proceed(
     locks: tuple[Lockable, ...], dead: tuple[Lockable, ...], fast: None
 ) -> None:
     watch = Watch()
@@ -109,7 +109,7 @@ def test_in_no_order_do_two_go_on_that_exclude_each_other(
     assert watch.came_through
 
 
-def test_the_orders_have_the_one_in_which_only_looking_first_fails(fast: None) -> None:
+def test_the_interleavings_expose_the_race_of_checking_only_first(fast: None) -> None:
     watch = Watch(look_then_take)
     runs = [(of.name, partial(watch.run, of)) for of in (WHOLE, ONE)]
     with pytest.raises(AssertionError, match="one beside who has it all"):
@@ -128,7 +128,7 @@ def storage(tmp_path: Path) -> LocalStorage:
     return LocalStorage(tmp_path / "repository")
 
 
-def test_backups_of_several_stores_and_pins_go_on_beside_each_other(storage: LocalStorage) -> None:
+def test_backups_of_different_stores_and_pins_run_concurrently(storage: LocalStorage) -> None:
     with (
         repository_lock(storage, "backup", of=ONE),
         repository_lock(storage, "backup", of=TWO),
@@ -160,7 +160,7 @@ def test_backups_of_several_stores_and_pins_go_on_beside_each_other(storage: Loc
 @pytest.mark.parametrize(
     ("mine", "theirs"), [(ONE, WHOLE), (WHOLE, ONE), (WHOLE, pins_and_tags_lock())]
 )
-def test_what_dead_runs_of_the_other_side_left_is_cleared_away(
+def test_stale_conflicting_locks_are_removed(
     storage: LocalStorage, mine: Lockable, theirs: Lockable
 ) -> None:
     storage.create(theirs.name, dead_here().encode())
@@ -170,7 +170,7 @@ def test_what_dead_runs_of_the_other_side_left_is_cleared_away(
     assert "took over the lock of bkctl backup on host" in said[0]
 
 
-def test_a_lock_that_is_only_cleared_away_stops_no_backup(storage: LocalStorage) -> None:
+def test_a_lock_that_is_being_removed_blocks_no_backup(storage: LocalStorage) -> None:
     clearing = structs.replace(this_process("backup", 0.0), is_clearing=True)
     storage.create("bkctl.lock", clearing.encode())
     with repository_lock(storage, "backup", of=ONE):
@@ -179,7 +179,7 @@ def test_a_lock_that_is_only_cleared_away_stops_no_backup(storage: LocalStorage)
         raise AssertionError("it is held")
 
 
-def test_a_store_elsewhere_that_looks_left_behind_is_watched(storage: LocalStorage) -> None:
+def test_a_remote_store_lock_that_looks_stale_is_watched(storage: LocalStorage) -> None:
     storage.create(ONE.name, elsewhere().encode())
     path = Path(storage.url.removeprefix("local://")) / ONE.name
     os.utime(path, (1, 1))
@@ -190,7 +190,7 @@ def test_a_store_elsewhere_that_looks_left_behind_is_watched(storage: LocalStora
         assert storage.stat(ONE.name) is None
 
 
-def test_who_waits_takes_the_lock_when_it_is_free(storage: LocalStorage) -> None:
+def test_a_waiting_run_acquires_the_lock_when_it_is_free(storage: LocalStorage) -> None:
     clock, said = Clock(), list[str]()
     storage.create("bkctl.lock", elsewhere().encode())
 
@@ -210,7 +210,7 @@ def test_who_waits_takes_the_lock_when_it_is_free(storage: LocalStorage) -> None
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("of", [WHOLE, ONE], ids=["whole", "store"])
-def test_who_waits_in_vain_is_told_after_that_time(storage: LocalStorage, of: Lockable) -> None:
+def test_a_waiting_run_fails_after_the_timeout(storage: LocalStorage, of: Lockable) -> None:
     clock = Clock()
     storage.create("bkctl.lock", elsewhere().encode())
     timing = Timing(monotonic=clock, sleep=clock.sleep)
@@ -222,7 +222,7 @@ def test_who_waits_in_vain_is_told_after_that_time(storage: LocalStorage, of: Lo
     assert sum(clock.slept) == pytest.approx(600)
 
 
-def test_waiting_ends_when_the_run_is_called_off(storage: LocalStorage) -> None:
+def test_waiting_ends_when_the_run_is_cancelled(storage: LocalStorage) -> None:
     clock = Clock()
     storage.create("bkctl.lock", elsewhere().encode())
 

@@ -1,4 +1,4 @@
-"""Keys read out of chains are those that a restore brings back, one by one and in a row."""
+"""Lookups and scans of a backup chain return the same keys as a restore of the chain."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def value_of(answer: Answer) -> bytes | None:
 
 
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
-def test_keys_are_those_that_a_restore_brings_back(name: str, tmp_path: Path) -> None:
+def test_reading_a_chain_returns_the_keys_of_a_restore(name: str, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     rng = random.Random(name)
     names = shared_chain(name, repository, cuts=[0, WEEK[3], WEEK[5], END])
@@ -66,9 +66,7 @@ def test_keys_are_those_that_a_restore_brings_back(name: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("seed", some(0, soak=tuple(range(1, 40))))
-def test_what_a_cluster_left_out_is_told_apart_from_what_was_not_there(
-    seed: int, tmp_path: Path
-) -> None:
+def test_uncovered_keys_are_distinguished_from_absent_keys(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     cluster = clusters.new_cluster(tmp_path / "store", rng)
     repository = tmp_path / "repo"
@@ -97,7 +95,7 @@ def test_what_a_cluster_left_out_is_told_apart_from_what_was_not_there(
 
 
 @pytest.mark.parametrize("seed", range(rounds(1, soak=40)))
-def test_raw_pairs_of_v2_are_read_as_of_the_end(seed: int, tmp_path: Path) -> None:
+def test_api_v2_rawkv_data_is_read_as_of_the_end_timestamp(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     history = RawHistory(rng)
     store, repository = tmp_path / "store", tmp_path / "repo"
@@ -115,7 +113,7 @@ def test_raw_pairs_of_v2_are_read_as_of_the_end(seed: int, tmp_path: Path) -> No
     assert {KeyState.FOUND, KeyState.DELETED, KeyState.NOT_FOUND} <= states
 
 
-def test_a_real_raw_archive_of_br_is_read(tmp_path: Path) -> None:
+def test_a_real_rawkv_backup_of_br_is_read(tmp_path: Path) -> None:
     with reading(require_shared() / "br-raw-v5.2.1") as reader:
         pairs = [(each.key, each.value) for each in reader.scan(b"", b"")]
         assert len(pairs) == 1000
@@ -141,7 +139,9 @@ def test_encrypted_files_are_read_with_their_key_only(
         reader.get(key)
 
 
-def test_damage_is_met_only_where_it_is(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_corruption_affects_only_reads_of_the_corrupt_data(
+    sample_store: SampleStore, tmp_path: Path
+) -> None:
     repository = tmp_path / "repo"
     backup(sample_store.path, repository, name="b", end_ts=END_TS)
     with reading(repository) as reader:

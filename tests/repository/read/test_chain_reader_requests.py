@@ -1,4 +1,4 @@
-"""A key read out of a bucket takes few requests, however many files a backup has."""
+"""Reading a key from object storage takes few requests, however many files the backup has."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows among the answers of a chain: what can be read of them, and why others cannot."""
+"""Keys read from a backup are decoded as table rows, or have a reason why they cannot be."""
 
 from __future__ import annotations
 
@@ -53,20 +53,20 @@ def entries(reader: ChainReader, name: str) -> list[Entry]:
     return list(RowReader(reader).read(reader.scan(*whole)))
 
 
-def test_damaged_rows_leave_the_others_readable(reader: ChainReader) -> None:
+def test_corrupt_rows_leave_the_others_readable(reader: ChainReader) -> None:
     found = entries(reader, "test.torn")
     assert [each.row and each.row["v"] for each in found] == [b"v0", None, None, b"v3"]
     assert ["row is corrupt: " in each.why_not for each in found] == [False, True, True, False]
 
 
-def test_a_type_that_is_unknown_is_told(reader: ChainReader) -> None:
+def test_an_unknown_column_type_is_reported(reader: ChainReader) -> None:
     found = entries(reader, "test.later")
     assert [(each.row, each.why_not) for each in found] == [
         (None, "column 'v' has the unknown type 99, so bkctl cannot decode its values")
     ] * 2
 
 
-def test_rows_of_a_table_that_is_gone_are_as_they_are_stored(reader: ChainReader) -> None:
+def test_rows_of_a_dropped_table_are_not_decoded(reader: ChainReader) -> None:
     every = list(RowReader(reader).read(reader.scan(b"t", b"u")))
     reasons = [each.why_not for each in every if "table does not exist" in each.why_not]
     assert len(reasons) == 4

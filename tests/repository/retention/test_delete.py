@@ -1,4 +1,4 @@
-"""Deletion by name: nothing loses what it builds on, unless it goes, too."""
+"""Deleting backups by name never removes the base of a backup that is kept."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def going(planned: PrunePlan) -> dict[str, str]:
     return {decision.name: decision.reasons[0] for decision in planned.removals}
 
 
-def test_what_nothing_builds_on_goes(storage: LocalStorage) -> None:
+def test_a_backup_without_dependents_is_deleted(storage: LocalStorage) -> None:
     planned = plan(storage, "left", "other")
     assert going(planned) == {"left": "named", "other": "named"}
     assert [each.name for each in execute_plan(storage, planned, lambda: None)] == ["left", "other"]
@@ -44,7 +44,7 @@ def test_what_nothing_builds_on_goes(storage: LocalStorage) -> None:
     assert storage.list_folders() == ("full", "one", "two")
 
 
-def test_what_others_build_on_stays_unless_they_go_too(storage: LocalStorage) -> None:
+def test_a_base_is_deleted_only_together_with_its_dependents(storage: LocalStorage) -> None:
     with pytest.raises(UsageError, match=r"one, two, left depend on full. .*--with-dependents"):
         plan(storage, "full")
     with pytest.raises(UsageError, match="left depends on two"):
@@ -60,7 +60,7 @@ def test_what_others_build_on_stays_unless_they_go_too(storage: LocalStorage) ->
     assert [d.name for d in named.removals] == ["left", "two", "one", "full"]
 
 
-def test_of_two_that_something_can_build_on_either_may_go(
+def test_either_of_two_equivalent_bases_may_be_deleted(
     storage: LocalStorage, tmp_path: Path
 ) -> None:
     publish(storage, tmp_path, "merged", 0, ts(2))
@@ -70,7 +70,9 @@ def test_of_two_that_something_can_build_on_either_may_go(
         plan(storage, "merged", "one")
 
 
-def test_a_damaged_backup_is_no_base_to_fall_back_on(storage: LocalStorage, tmp_path: Path) -> None:
+def test_a_corrupt_backup_cannot_replace_a_deleted_base(
+    storage: LocalStorage, tmp_path: Path
+) -> None:
     publish(storage, tmp_path, "merged", 0, ts(2))
     storage.write("one/backupmeta", b"\xff" * 9)
     with pytest.raises(UsageError, match="depend on merged"):
@@ -86,13 +88,13 @@ def test_a_damaged_backup_is_no_base_to_fall_back_on(storage: LocalStorage, tmp_
         ("notes", "not a backup written by bkctl or br"),
     ],
 )
-def test_what_is_refused(storage: LocalStorage, name: str, message: str) -> None:
+def test_invalid_deletions_are_rejected(storage: LocalStorage, name: str, message: str) -> None:
     storage.write("notes/readme", b"")
     with pytest.raises(UsageError, match=message):
         plan(storage, "other", name)
 
 
-def test_a_backup_of_which_a_part_is_being_taken_stays(storage: LocalStorage) -> None:
+def test_a_backup_is_kept_while_a_per_store_backup_runs(storage: LocalStorage) -> None:
     storage.write("left/parts/store-4.lock", b"{}")
     with pytest.raises(
         RepositoryLockedError, match="left: one of its per-store backups is running"

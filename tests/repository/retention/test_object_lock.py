@@ -1,4 +1,4 @@
-"""Prune and delete where the storage keeps backups: those stay whole, with what they build on."""
+"""Prune and delete keep backups that object lock protects, together with their base backups."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def plan(storage: Storage, days: int = 0) -> PrunePlan:
     return plan_prune(storage, RetentionPolicy(last=1), 7 * 86400, now)
 
 
-def test_what_is_kept_stays_whole_and_the_others_go(
+def test_protected_backups_stay_intact_and_the_others_are_deleted(
     storages: list[Storage], tmp_path: Path
 ) -> None:
     keeping_all, plain = storages
@@ -68,7 +68,7 @@ def test_what_is_kept_stays_whole_and_the_others_go(
     assert [decision.name for decision in plan(plain, days=31).removals] == ["incr", "full"]
 
 
-def test_all_of_a_backup_is_kept_but_what_may_change(
+def test_object_lock_protects_all_files_except_mutable_ones(
     storages: list[Storage], tmp_path: Path
 ) -> None:
     storage = storages[0]
@@ -86,7 +86,7 @@ def test_all_of_a_backup_is_kept_but_what_may_change(
     storage.delete("full/tags.json")
 
 
-def test_what_a_run_left_that_was_cut_off_while_it_published_is_told(
+def test_leftovers_of_an_interrupted_finalization_are_reported(
     storages: list[Storage], tmp_path: Path
 ) -> None:
     storage = storages[0]

@@ -1,4 +1,4 @@
-"""A backup that was taken into another one's folder does not go with that one."""
+"""A backup stored in another backup's directory is not deleted with that backup."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.inline_execution import inline
 NOW = 2e9
 
 
-def test_neither_prune_nor_delete_takes_it_along(tmp_path):
+def test_neither_prune_nor_delete_removes_a_nested_backup(tmp_path):
     with inline():
         nights = Nights(tmp_path, incremental=False)
         for minute, name in enumerate(["one", "two", "three", "inner"]):

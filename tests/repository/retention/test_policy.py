@@ -1,4 +1,4 @@
-"""Which backups retention keeps: restic's rules, and never a chain broken."""
+"""The retention policy follows restic's rules and never breaks a backup chain."""
 
 from __future__ import annotations
 
@@ -68,11 +68,13 @@ DAILY = fulls(*(day * 24 + hour for day in range(4) for hour in (1, 23)))
         (RetentionPolicy(last=2, daily=2), ["71", "73", "95"]),
     ],
 )
-def test_rules(policy: RetentionPolicy, expected: list[str]) -> None:
+def test_retention_rules_keep_the_expected_backups(
+    policy: RetentionPolicy, expected: list[str]
+) -> None:
     assert kept(DAILY, policy) == expected
 
 
-def test_nights_of_a_quiet_store_are_days_of_their_own() -> None:
+def test_daily_backups_of_an_idle_store_count_as_separate_days() -> None:
     """Nothing proves that they are complete through their ends, and deletes may tell them apart."""
     nights = [backup(str(day), None, day * 24, through=ts(1)) for day in range(1, 6)]
     assert kept(nights, RetentionPolicy(daily=3)) == ["1", "3", "4", "5"]
@@ -85,7 +87,7 @@ def test_days_weeks_and_months_without_a_backup_do_not_count() -> None:
     assert kept(backups, RetentionPolicy(monthly=3)) == ["0", "984", "2160"]
 
 
-def test_weeks_are_those_of_iso_across_the_new_year() -> None:
+def test_weeks_are_iso_weeks_across_the_new_year() -> None:
     # Mon 2025-12-29 and Thu 2026-01-01 are in week 1 of 2026, Sun 2025-12-28 is not.
     backups = fulls(-24 * 4 + 1, -24 * 3 + 1, 1)
     assert kept(backups, RetentionPolicy(weekly=1)) == ["1"]
@@ -95,7 +97,7 @@ def test_weeks_are_those_of_iso_across_the_new_year() -> None:
 CHAIN = [backup("full", None, 1), *(backup(f"i{n}", n, n + 1) for n in range(1, 6))]
 
 
-def test_what_a_kept_backup_builds_on_is_kept() -> None:
+def test_the_bases_of_a_kept_backup_are_kept() -> None:
     later = backup("later", None, 9)
     assert kept([*CHAIN, later], RetentionPolicy(last=1)) == ["later"]
     assert kept([*CHAIN, later], RetentionPolicy(last=2)) == [*(b.name for b in CHAIN), "later"]
@@ -104,7 +106,7 @@ def test_what_a_kept_backup_builds_on_is_kept() -> None:
     assert kept([*CHAIN, branch], RetentionPolicy(last=1)) == ["full", "i1", "branch"]
 
 
-def test_the_reasons_are_told() -> None:
+def test_the_reasons_for_keeping_are_reported() -> None:
     verdicts = judge(Chains("local:///r", CHAIN[:2]), RetentionPolicy(last=1, daily=3))
     assert [verdict.reasons for verdict in verdicts] == [
         ("oldest backup, kept while there are fewer than 3 daily backups", "i1 depends on it"),
@@ -112,7 +114,7 @@ def test_the_reasons_are_told() -> None:
     ]
 
 
-def test_a_full_backup_stands_in_for_an_incremental_that_ends_with_it() -> None:
+def test_a_full_backup_replaces_an_incremental_with_the_same_end() -> None:
     merged = backup("merged", None, 6, created=1e9)
     assert kept([*CHAIN, merged], RetentionPolicy(last=1)) == ["merged"]
 
@@ -127,17 +129,17 @@ def test_a_full_backup_stands_in_for_an_incremental_that_ends_with_it() -> None:
         {"window": KeyRange(b"a", b"b")},
     ],
 )
-def test_other_data_is_judged_apart(other: dict[str, object]) -> None:
+def test_rules_apply_separately_to_backups_of_different_data(other: dict[str, object]) -> None:
     backups = [*fulls(1, 2), backup("x", None, 3, **other), backup("y", None, 4, **other)]
     assert kept(backups, RetentionPolicy(last=1)) == ["2", "y"]
 
 
-def test_column_families_of_raw_stores_are_judged_apart() -> None:
+def test_rules_apply_separately_to_rawkv_column_families() -> None:
     backups = [backup(cf, None, n, mode="raw", cf=cf) for n, cf in enumerate(("write", "default"))]
     assert kept(backups, RetentionPolicy(last=1)) == ["write", "default"]
 
 
-def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
+def test_unrestorable_backups_are_kept_and_not_counted() -> None:
     damaged = backup("damaged", None, 7, state=BackupState.DAMAGED, remark="bad sum")
     above = backup("above", 7, 8)
     orphan = backup("orphan", 50, 60)
@@ -152,7 +154,7 @@ def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
     assert reasons["orphan"].startswith("cannot be restored because its base backup is missing")
 
 
-def test_what_a_wrong_clock_dated_ahead_takes_no_other_backups_place() -> None:
+def test_a_backup_dated_in_the_future_displaces_no_other() -> None:
     chains = Chains("local:///r", fulls(1, 25, 49, 9999))
     now = (START + timedelta(hours=49)).timestamp()
     for policy in (
@@ -166,7 +168,7 @@ def test_what_a_wrong_clock_dated_ahead_takes_no_other_backups_place() -> None:
     assert all(verdict.is_kept for verdict in judge(chains, RetentionPolicy(last=1), now=0.0))
 
 
-def test_what_an_unfinished_run_would_build_on_stays() -> None:
+def test_the_base_of_an_unfinished_backup_is_kept() -> None:
     backups = fulls(1, 2)
     unfinished = backup("u", 1, 3, state=BackupState.UNFINISHED)
     chains = Chains("local:///r", [*backups, unfinished])
@@ -221,7 +223,7 @@ def restorable(backups: list[BackupSummary]) -> set[str]:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_no_kept_backup_lacks_its_base(
+def test_no_kept_backup_loses_its_base(
     backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     staying = kept(backups, policy)
@@ -237,7 +239,7 @@ def test_no_kept_backup_lacks_its_base(
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_removed_in_turn_all_that_is_left_has_its_base_at_every_step(
+def test_chains_stay_intact_after_each_deletion(
     backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     verdicts = judge(Chains("local:///r", backups), policy)
@@ -252,7 +254,7 @@ def test_removed_in_turn_all_that_is_left_has_its_base_at_every_step(
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_the_newest_of_each_group_stays_and_damage_too(
+def test_the_newest_of_each_group_and_corrupt_backups_are_kept(
     backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     staying = kept(backups, policy)
@@ -274,7 +276,7 @@ def test_the_newest_of_each_group_stays_and_damage_too(
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_a_second_time_nothing_more_goes(
+def test_a_second_prune_deletes_nothing(
     backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     staying = kept(backups, policy)
@@ -282,7 +284,7 @@ def test_a_second_time_nothing_more_goes(
     assert kept(left, policy) == staying
 
 
-def test_an_end_that_had_not_come_does_not_make_a_backup_newer():
+def test_a_future_end_timestamp_does_not_make_a_backup_newer():
     """Between them a table was dropped, which is no commit: both are complete through one time."""
     made = START.timestamp()
     ahead = backup("ahead", None, 30, through=ts(-1), created=made)

@@ -1,4 +1,4 @@
-"""Prune on storages of every kind: what goes, what stays, what is left alone."""
+"""What prune deletes, keeps and ignores, on every kind of storage."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def folders(storage: Storage) -> dict[str, bool]:
     return {entry.name: entry.complete for entry in list_backups(storage)}
 
 
-def test_old_chains_go_whole_and_the_newest_stays_whole(storage: Storage, tmp_path: Path) -> None:
+def test_old_chains_are_deleted_entirely_and_the_newest_is_kept(
+    storage: Storage, tmp_path: Path
+) -> None:
     publish(storage, tmp_path, "full1", 0, ts(1))
     publish(storage, tmp_path, "incr1", ts(1), ts(2))
     publish(storage, tmp_path, "full2", 0, ts(3), files=20)
@@ -86,7 +88,7 @@ def test_old_chains_go_whole_and_the_newest_stays_whole(storage: Storage, tmp_pa
 
 
 @pytest.mark.thorough
-def test_leftovers_go_when_they_are_old(storage: Storage, tmp_path: Path) -> None:
+def test_old_unfinished_backups_are_deleted(storage: Storage, tmp_path: Path) -> None:
     publish(storage, tmp_path, "full1", 0, ts(1))
     publish(storage, tmp_path, "full2", 0, ts(2))
     save(claim(storage, "left", ts(1), ts(3)), tmp_path, "1_1_1_0_1_write.sst")
@@ -101,7 +103,7 @@ def test_leftovers_go_when_they_are_old(storage: Storage, tmp_path: Path) -> Non
     assert folders(storage) == {"full2": True}
 
 
-def test_a_half_deleted_backup_goes_and_is_not_resumed(storage: Storage, tmp_path: Path) -> None:
+def test_a_half_deleted_backup_is_deleted_and_not_resumed(storage: Storage, tmp_path: Path) -> None:
     publish(storage, tmp_path, "full", 0, ts(1))
     publish(storage, tmp_path, "half", 0, ts(0))
     storage.write("half/backup.lock", json.dumps({"deleted": True}).encode())
@@ -115,7 +117,9 @@ def test_a_half_deleted_backup_goes_and_is_not_resumed(storage: Storage, tmp_pat
     assert folders(storage) == {"full": True}
 
 
-def test_a_mark_on_a_backup_that_stays_does_no_harm(local: LocalStorage, tmp_path: Path) -> None:
+def test_a_deletion_marker_on_a_kept_backup_is_harmless(
+    local: LocalStorage, tmp_path: Path
+) -> None:
     publish(local, tmp_path, "full", 0, ts(1))
     local.write("full/backup.lock", json.dumps({"deleted": True}).encode())
     assert prune(local).removals == ()
@@ -138,7 +142,7 @@ def test_a_backup_of_another_program_is_deleted_like_ours(
     assert folders(local) == {"new": True}
 
 
-def test_a_damaged_backup_stays_and_is_told_of(local: LocalStorage, tmp_path: Path) -> None:
+def test_a_corrupt_backup_is_kept_and_reported(local: LocalStorage, tmp_path: Path) -> None:
     publish(local, tmp_path, "full1", 0, ts(1))
     publish(local, tmp_path, "full2", 0, ts(2))
     local.write("full1/backupmeta", b"\xff" * 50)
@@ -150,7 +154,7 @@ def test_a_damaged_backup_stays_and_is_told_of(local: LocalStorage, tmp_path: Pa
 
 
 @pytest.mark.parametrize("content", [None, CONTENT[:-1]])
-def test_nothing_goes_for_one_that_lacks_files(
+def test_a_backup_with_missing_files_displaces_no_other(
     local: LocalStorage, tmp_path: Path, content: bytes | None
 ) -> None:
     """As a copy that was cut off does: the one before is the newest of which all is there."""
@@ -166,7 +170,7 @@ def test_nothing_goes_for_one_that_lacks_files(
     assert [why in each.reasons[0] for each in plan.of(DirectoryKind.DAMAGED)] == [True, True]
 
 
-def test_temporary_files_go_but_not_from_folders_of_others(
+def test_temporary_files_are_deleted_only_from_backup_directories(
     local: LocalStorage, tmp_path: Path
 ) -> None:
     publish(local, tmp_path, "full", 0, ts(1))
@@ -187,7 +191,7 @@ def test_temporary_files_go_but_not_from_folders_of_others(
     assert not (root / "empty").exists()
 
 
-def test_of_several_stores_one_can_be_pruned_alone(local: LocalStorage, tmp_path: Path) -> None:
+def test_pruning_can_be_limited_to_one_store(local: LocalStorage, tmp_path: Path) -> None:
     for store_id in (1, 2):
         publish(local, tmp_path, f"old{store_id}", 0, ts(1), store_id=store_id)
         publish(local, tmp_path, f"new{store_id}", 0, ts(2), store_id=store_id)
@@ -198,7 +202,7 @@ def test_of_several_stores_one_can_be_pruned_alone(local: LocalStorage, tmp_path
     assert reasons["old1"] == reasons["left1"] == ("backup of another store",)
 
 
-def test_what_is_no_repository_is_refused(local: LocalStorage, tmp_path: Path) -> None:
+def test_a_url_that_is_not_a_repository_is_rejected(local: LocalStorage, tmp_path: Path) -> None:
     publish(local, tmp_path, "full", 0, ts(1))
     inner = LocalStorage(tmp_path / "root" / "full")
     with pytest.raises(UsageError, match="is a single backup, not a repository"):
@@ -216,7 +220,7 @@ class Stopped(Exception):
 @settings(
     max_examples=rounds(6, soak=200), suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-def test_a_dry_run_tells_what_is_then_done(
+def test_a_dry_run_reports_what_the_real_run_does(
     tmp_path: Path, ends: list[tuple[bool, int]], last: int
 ) -> None:
     storage = LocalStorage(tmp_path / uuid4().hex)
@@ -237,7 +241,7 @@ def test_a_dry_run_tells_what_is_then_done(
     assert prune(storage, policy).removals == ()
 
 
-def test_a_check_that_fails_stops_it(local: LocalStorage, tmp_path: Path) -> None:
+def test_a_failed_check_stops_the_prune(local: LocalStorage, tmp_path: Path) -> None:
     for number in range(1, 5):
         publish(local, tmp_path, f"b{number}", 0, ts(number))
     left = [2]
