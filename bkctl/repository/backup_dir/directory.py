@@ -325,9 +325,7 @@ class BackupDir:
 
     @contextmanager
     def _open_meta(self) -> Iterator[tuple[StoredObject, StoredObject]]:
-        """Open backupmeta and yield two readers: one of the stored bytes and
-        one of the plaintext.
-        """
+        """Open backupmeta and yield two readers: of the stored bytes, and of the plaintext."""
         cipher = self._storage.meta_cipher
         try:
             with open_stored(self._storage, self.object_name(META_NAME), MAX_META_BYTES) as stored:

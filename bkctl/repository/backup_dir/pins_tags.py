@@ -44,9 +44,7 @@ UNREADABLE = Marks(True, ())
 
 
 def check_tag(tag: str) -> None:
-    """Raise UsageError unless a backup tag is 1 to 64 printable characters,
-    with no space or comma.
-    """
+    """Raise UsageError unless a tag has 1 to 64 printable characters and no space or comma."""
     if not _is_tag(tag):
         shortened = tag if len(tag) <= _MAX_TAG else tag[:_MAX_TAG] + "..."
         raise UsageError(

@@ -57,9 +57,7 @@ class RecoveryPoints(Struct, frozen=True):
         return self.since(1)
 
     def since(self, ts: int) -> KeySet:
-        """Return the keys for which the backup has every write up to the
-        timestamp `ts` or later.
-        """
+        """Return the keys for which the backup has every write up to at least timestamp `ts`."""
         return KeySet.of(r for at, keys in self.parts if at >= ts for r in keys.ranges)
 
     def least(self, keys: KeySet = ALL_KEYS) -> int:
@@ -88,8 +86,7 @@ class RecoveryPoints(Struct, frozen=True):
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
     def after(self, covered: Iterable[CoveredKeys]) -> RecoveryPoints:
-        """Return up to which timestamp each key has all its writes once the next backup is
-        restored.
+        """Return the timestamps up to which keys have all writes after the next backup.
 
         This object describes the backup chain so far. `covered` lists the key ranges that the next
         backup of the chain contains.

@@ -207,9 +207,7 @@ class Report(Struct, frozen=True):
 
     @property
     def is_published(self) -> bool:
-        """Whether the run wrote a backupmeta, which makes the backup usable
-        even if it is partial.
-        """
+        """Whether the run wrote a backupmeta, and so produced a complete or partial backup."""
         return self.status == "ok" or bool(self.backupmeta_sha256)
 
     def to_json_dict(self) -> dict[str, object]:
@@ -298,8 +296,7 @@ class Report(Struct, frozen=True):
 
     @classmethod
     def from_json(cls, data: bytes, source: str) -> Report:
-        """Parse the contents of a backup's report.json, or raise CorruptionError if they are
-        invalid.
+        """Parse the contents of a backup's report.json; raise CorruptionError if invalid.
 
         `source` is the name of the file for error messages.
         """

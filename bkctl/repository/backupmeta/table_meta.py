@@ -65,9 +65,7 @@ class TableNotes(Struct, frozen=True):
 
     @property
     def unopened(self) -> tuple[IndexObject, ...]:
-        """The metadata files with schemas or DDL jobs, which are not read when backupmeta is
-        loaded.
-        """
+        """The metadata files with schemas or DDL jobs, which loading backupmeta does not read."""
         return (*self.schema_objects, *self.ddl_objects)
 
 

@@ -389,10 +389,10 @@ def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
 
 
 def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
-    """Return whether a candidate base backup is older than the incremental backup `facts`
-    describes.
+    """Return whether a candidate base backup is older than an incremental backup.
 
-    Requiring this of every base backup prevents cycles in a backup chain.
+    `base` describes the candidate, and `facts` the incremental backup. Requiring this of every base
+    backup prevents cycles in a backup chain.
     """
     end_ts, start_ts = base.end_ts or 0, facts.start_ts or 0
     if facts.end_ts is None or end_ts < facts.end_ts:

@@ -59,9 +59,7 @@ class Catalog(Struct, frozen=True):
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
-        """Build the list of the backups in the repository at `url`, and work out their
-        dependencies.
-        """
+        """Build the catalog of the repository at `url` from the summaries of its backups."""
         by_name = tuple(sorted(backups, key=lambda backup: backup.name))
         return cls(url, by_name, Chains(url, by_name))
 
@@ -71,9 +69,7 @@ class Catalog(Struct, frozen=True):
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
 
     def of_store(self, store_id: int) -> Catalog:
-        """Return a catalog with only the single-store backups of `store_id` and
-        their base backups.
-        """
+        """Return a catalog of only the single-store backups of `store_id` and their bases."""
         found: dict[str, BackupSummary] = {}
         for backup in self.backups:
             line = self.chains.ancestry(backup) if backup.is_of(store_id) else ()

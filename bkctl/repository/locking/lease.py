@@ -69,8 +69,7 @@ WHOLE_REPOSITORY = Lockable(REPOSITORY_LOCK_NAME, "the repository", f"{LOCKS_FOL
 
 
 class RepositoryLock:
-    """A lock file in a backup repository that keeps bkctl processes from making conflicting
-    changes.
+    """A lock file that keeps bkctl processes from making conflicting changes to a repository.
 
     `renew` and `check` are thread-safe.
     """

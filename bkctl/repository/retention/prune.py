@@ -173,17 +173,13 @@ class Removal(Struct, frozen=True):
 
 
 def list_removal(storage: Storage, name: str) -> Removal:
-    """List the files that deleting the backup `name` would remove, and all
-    files in its directory.
-    """
+    """List the files that deleting a backup would remove, and all files in its directory."""
     backup_dir = BackupDir(storage, name)
     return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
 def classify_finished(backup: BackupSummary) -> DirectoryKind:
-    """Return whether pruning treats a directory with a backupmeta as a valid or
-    a corrupt backup.
-    """
+    """Classify a directory that has a backupmeta as a valid or a corrupt backup, for pruning."""
     return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
 
