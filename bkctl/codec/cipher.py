@@ -113,7 +113,10 @@ def new_iv() -> bytes:
 
 
 def random_cipher() -> Cipher:
-    """Return a cipher with a random key, for temporary data that only its writer reads."""
+    """Return an AES-256 cipher with a random key, for encrypting temporary data.
+
+    The key is not saved, so only the holder of the returned object can decrypt the data.
+    """
     return Cipher("aes256-ctr", os.urandom(KEY_SIZES["aes256-ctr"]))
 
 
@@ -123,10 +126,11 @@ def make_cipher(
     key_file: Path | None,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Cipher | None:
-    """Build the cipher from br's three --crypter options; return None for no encryption.
+    """Build the cipher that --crypter.method, --crypter.key and --crypter.key-file describe.
 
-    `warn` is called if other users can read or write the key file. Raises UsageError, whose message
-    never contains a key.
+    These options are the same as in br. Returns None if they ask for no encryption. `warn` is
+    called with a warning if other users can read or write the key file. Raises UsageError for
+    invalid options; its message never contains a key.
     """
     if method is None and key is None and key_file is None:
         return None
@@ -156,7 +160,10 @@ def make_cipher(
     try:
         decoded = bytes.fromhex(text.strip())
     except ValueError:
-        raise UsageError(f"{where}: the key is not hexadecimal") from None
+        raise UsageError(
+            f"{where}: the encryption key is not hexadecimal; write it with two digits (0-9, "
+            "a-f) per byte"
+        ) from None
     return Cipher(method, decoded)
 
 

@@ -70,10 +70,11 @@ def _linear(data: bytes | memoryview) -> int:
 
 
 def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
-    """Compute the share of a combined CRC-64 that comes from the first bytes of each byte string.
+    """Return the contribution of the strings' first bytes to the XOR of their CRC-64 checksums.
 
-    Each row of `heads` holds one string's first bytes. The rest of the string, up to its length in
-    `lengths`, is treated as zeros.
+    A CRC is linear, so the start and the remainder of a byte string can be checksummed separately
+    and the results XORed. Row `i` of `heads` holds the start of string `i`, and `lengths[i]` is
+    that string's full length. The remainder of each string is treated as zeros here.
     """
     longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
@@ -134,11 +135,15 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
 
 
 def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
-    """XOR equally long byte ranges of `data` together, and return the result's CRC-64.
+    """XOR equally long byte ranges of `data` together, and return the CRC-64 of the XORed bytes.
 
-    Range `i` is the `most` bytes at `starts[i]`. Its first `skipped[i]` bytes are treated as zeros,
-    which leaves at least `least` bytes. The CRC is computed with an initial value of 0 and no final
-    XOR.
+    A CRC is linear, so this equals the XOR of the ranges' CRCs but is faster to compute. The CRC
+    has an initial value of 0 and no final XOR.
+
+      starts   the offset of each range in `data`
+      skipped  for each range, the number of leading bytes that are treated as zeros
+      least    a lower bound on the number of bytes of a range that are not skipped
+      most     the length of every range
     """
     total, step = 0, _CACHED // most
     for first in range(0, len(starts), step):

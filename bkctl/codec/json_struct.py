@@ -34,8 +34,10 @@ class FieldError(ValueError):
 class Written(type):
     """The metaclass for struct field types that must be converted when they are read from JSON.
 
-    An example is `Hex`, which is a string in JSON and bytes in memory. `read` performs the
-    conversion, and `plain` is the type of its result.
+    An example is `Hex`, which is a string in JSON and bytes in memory. Each such type defines:
+
+      read   a function that converts the JSON value to the in-memory value
+      plain  the Python type of the in-memory value
     """
 
     plain: type
@@ -75,7 +77,10 @@ def convert(value: object, wanted: type[_T]) -> _T:
 
 
 def encode(value: object) -> bytes:
-    """Serialize `value` as JSON that `decode` can read, with bytes in hexadecimal."""
+    """Serialize a struct or other value as JSON, writing bytes as hexadecimal strings.
+
+    This module's `decode` function is the inverse.
+    """
     plain = msgspec.to_builtins(value, builtin_types=(bytes,))
     return json.dumps(plain, default=bytes.hex).encode()
 
@@ -88,18 +93,20 @@ def read_struct(
     needed: Collection[str] = (),
     shape: Callable[[Any], object] = lambda value: value,
 ) -> _T:
-    """Parse a JSON object from a stream into a struct of type `wanted`.
+    """Parse a JSON object from a stream into a msgspec struct, with bounded memory use.
 
-    Any list whose JSON text is larger than `list_bytes` is left empty. The fields in `needed` must
-    be present even if they have a default. `shape` is applied to each parsed value before its type
-    is checked.
+      wanted      the struct type to return
+      source      the name of the document, for error messages
+      list_bytes  a size limit; a list whose JSON text is larger is left empty
+      needed      the names of fields that must be present even if they have a default
+      shape       a function that may convert each parsed value before its type is checked
 
     Raises CorruptionError if the JSON is invalid. The message names `source` and the invalid field.
     """
     size = stream.end - stream.position
     if size <= min(list_bytes, _SHORT_BYTES):
         data = stream.take(size)
-        parsed = _read_at_once(data, wanted, needed, shape)
+        parsed = _read_in_one_pass(data, wanted, needed, shape)
         if parsed is not None:
             return parsed
         # Parse again field by field, to report which field is invalid.
@@ -121,7 +128,7 @@ def read_struct(
                 found[fields[name].name] = convert(shape(value), kind)
         for name in fields:
             if fields[name].name not in found and (fields[name].required or name in needed):
-                raise FieldError("the field is missing")
+                raise FieldError("the field is missing from the JSON document")
     except FieldError as e:
         why = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
         raise CorruptionError(f"{source}: field {name} is corrupt ({why})") from None
@@ -133,7 +140,7 @@ def read_struct(
     return wanted(**found)
 
 
-def _read_at_once(
+def _read_in_one_pass(
     data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
 ) -> _T | None:
     """Parse a short JSON document into a struct in one pass, or return None if it is invalid.

@@ -184,7 +184,7 @@ class _Text:
         if not self.next_byte():
             raise ValueError("the JSON document is truncated")
         flat = _FLAT.match(self._data, self._at)
-        end = flat.end() if flat is not None else self._end_of_value()
+        end = flat.end() if flat is not None else self._find_value_end()
         start, self._at = self._at, end
         if end - start > _MAX_SCALAR_BYTES:
             raise JsonLimitError(
@@ -193,7 +193,7 @@ class _Text:
             )
         return self._data[start:end].rstrip(_SPACE)
 
-    def _end_of_value(self) -> int:
+    def _find_value_end(self) -> int:
         depth, at = 0, self._at
         while True:
             token = _TOKEN.search(self._data, at)

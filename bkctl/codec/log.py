@@ -59,9 +59,10 @@ class BrokenLogError(Exception):
 class LogRecord(Struct, frozen=True):
     """A record that was read from a RocksDB WAL or MANIFEST file.
 
-    An ordinary data record has the `kind` FULL, and `payload` is its complete data. Other kinds
-    hold settings of the file, such as its compression. `end` is the file offset up to which all
-    records have been read completely.
+    kind     the record type: FULL for an ordinary data record. Other types hold settings of the
+             file, such as its compression.
+    payload  the record's complete data, joined from all of its fragments
+    end      the file offset up to which all records have been read completely
     """
 
     kind: int

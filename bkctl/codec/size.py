@@ -16,9 +16,10 @@ _UNITS = {"": 1, "B": 1} | {
 
 
 def parse_size(text: str) -> int:
-    """Read a number of bytes: `1048576`, `50MiB` or `50M` (powers of 1024), `5MB` (powers of 1000).
+    """Parse a size that a user wrote, and return it in bytes, rounded down.
 
-    Fractions are rounded down. Raises UsageError.
+    Examples are `1048576`, `50MiB` or `50M` (powers of 1024), and `5MB` (powers of 1000). Raises
+    UsageError if the text is not a valid size.
     """
     match = re.fullmatch(r"\s*([0-9]{1,18}(?:\.[0-9]{1,9})?)\s*([A-Za-z]*)\s*", text, re.ASCII)
     factor = _UNITS.get(match[2].upper()) if match else None

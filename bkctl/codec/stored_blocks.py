@@ -19,11 +19,13 @@ _I64 = npt.NDArray[np.int64]
 class StoredBlock(Struct, frozen=True, gc=False):
     """One data block of an SST file, exactly as it is stored on disk.
 
-    It includes the compression type and the CRC-32C, as in SST format versions 2 to 5. It occupies
-    `[start, stop)` of `buffer`, which it usually shares with adjacent blocks.
+    A writer can copy these bytes to a new SST file without re-encoding them. They include the
+    compression type and the CRC-32C, as in SST format versions 2 to 5.
 
-    `codec` is RocksDB's name for the file's compression. The block itself may be uncompressed if
-    compression did not make it smaller.
+      codec        RocksDB's name for the file's compression; the block itself may be uncompressed
+                   if compression did not make it smaller
+      buffer       bytes from the file, usually shared with adjacent blocks
+      start, stop  the block's byte range in `buffer`
     """
 
     codec: str
@@ -38,12 +40,18 @@ class StoredBlock(Struct, frozen=True, gc=False):
 
 
 class StoredBlocks(Struct, frozen=True):
-    """The encoded SST data blocks from which a batch of records was read, in record order.
+    """The encoded SST data blocks from which a batch of key-value records was read.
 
-    Block `i` has `counts[i]` records, starting at row `firsts[i]`. A batch can be cut anywhere, so
-    the first block may start before the batch (at a negative row) and the last may end after it. A
-    block is omitted if any of its rows within the batch was removed, or if other rows were inserted
-    among them.
+    They are kept so that a writer can copy unchanged blocks instead of encoding their records
+    again.
+
+      blocks  the blocks, in record order
+      firsts  for each block, the position of its first record in the batch
+      counts  for each block, its number of records
+
+    A batch can be cut anywhere, so the first block may start before the batch (at a negative
+    position) and the last may end after it. A block is omitted if any of its records within the
+    batch was removed, or if other records were inserted among them.
     """
 
     blocks: Sequence[StoredBlock]

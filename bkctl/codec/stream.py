@@ -42,7 +42,7 @@ class ByteStream:
 
     @property
     def position(self) -> int:
-        """The offset of the next byte."""
+        """The offset, in the underlying file or source, of the next byte that will be read."""
         return self._read - len(self._piece) + self._at
 
     def peek(self) -> memoryview:
@@ -55,7 +55,10 @@ class ByteStream:
         """Consume and return the next `count` bytes; raise CorruptionError if fewer remain."""
         if len(self._piece) - self._at < count:
             if self.end - self.position < count:
-                raise CorruptionError("the data is truncated")
+                raise CorruptionError(
+                    f"the data is truncated: {count} more bytes are expected at offset "
+                    f"{self.position}, but the data ends at offset {self.end}"
+                )
             self._fetch(count)
         start, self._at = self._at, self._at + count
         return self._piece[start : self._at]
@@ -63,7 +66,10 @@ class ByteStream:
     def skip(self, count: int) -> None:
         """Skip the next `count` bytes; raise CorruptionError if fewer remain."""
         if self.end - self.position < count:
-            raise CorruptionError("the data is truncated")
+            raise CorruptionError(
+                f"the data is truncated: {count} more bytes are expected at offset "
+                f"{self.position}, but the data ends at offset {self.end}"
+            )
         while count:
             step = min(count, len(self.peek()))
             self._at += step
@@ -90,7 +96,10 @@ class ByteStream:
             return
         piece = self._read_at(self._read, wanted) if wanted > 0 else b""
         if len(piece) < wanted:
-            raise CorruptionError("the data is truncated")
+            raise CorruptionError(
+                f"the data is truncated: reading {wanted} bytes at offset {self._read} "
+                f"returned only {len(piece)}"
+            )
         self._on_chunk(piece)
         self._read += len(piece)
         self._piece, self._at = kept + piece, 0

@@ -37,13 +37,15 @@ _FAR = 4096
 _CACHED = 256 << 10
 # Strings of similar length are handled together, in groups that start at these lengths.
 _STEPS = (0, 1, 2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1280, 1536)
-_STEP_OF = np.repeat(np.arange(len(_STEPS), dtype=np.uint8), np.diff((*_STEPS, _STEPS[-1] + 1)))
+_STEP_BY_LENGTH = np.repeat(
+    np.arange(len(_STEPS), dtype=np.uint8), np.diff((*_STEPS, _STEPS[-1] + 1))
+)
 # Up to this many strings are faster to handle individually than as a group.
 _HANDFUL = 16
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
-    """Return a new matrix whose rows are the `size` bytes at each offset of `data`.
+    """Copy `size` bytes from each of several offsets of `data` into the rows of a new matrix.
 
     Offsets must not be negative. Raises IndexError if a row would extend past the end of `data`.
     """
@@ -128,7 +130,12 @@ class ByteStrings:
         common: I64 | None = None,
         stride: int | None = None,
     ) -> None:
-        """Create a batch. Pass `width`, if it is known, to skip checking for equal lengths."""
+        """Create a batch in which string `i` is the `lengths[i]` bytes at `starts[i]` of `data`.
+
+        `width`, `common` and `stride` are optional facts that speed up later operations; the class
+        docstring describes them. Passing `width`, the length that all strings have, also skips the
+        check for equal lengths.
+        """
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
         self.blocks: StoredBlocks | None = None
@@ -209,7 +216,10 @@ class ByteStrings:
         return taken
 
     def trimmed(self, head: int, tail: int) -> ByteStrings:
-        """Remove the first `head` and last `tail` bytes of each string; all must be long enough."""
+        """Return a batch without the first `head` and the last `tail` bytes of each byte string.
+
+        Every string must have at least `head + tail` bytes.
+        """
         width = None if self.width is None else self.width - head - tail
         # Removing a head invalidates the common prefix lengths.
         common = self.common if head == 0 else None
@@ -220,7 +230,10 @@ class ByteStrings:
         """Return equal-length strings as the rows of a matrix, which must not be modified."""
         if self.width is None:
             if len(self):
-                raise ValueError("strings of several lengths cannot be converted to a matrix")
+                raise ValueError(
+                    "byte strings of several lengths cannot be converted to a matrix; pad "
+                    "them to equal length first"
+                )
             return np.empty((0, 0), np.uint8)
         if self.stride is None or not len(self):
             return gather(self.data, self.starts, self.width)
@@ -302,7 +315,10 @@ class ByteStrings:
         return compact
 
     def moved(self, data: U8, start: int) -> ByteStrings:
-        """Copy the buffer into `data` at offset `start`, and return a batch that refers to it."""
+        """Copy this batch of byte strings into the buffer `data`, starting at offset `start`.
+
+        Returns a new batch with the same strings, which uses `data` as its buffer.
+        """
         data[start : start + len(self.data)] = self.data
         starts = self.starts + start
         moved = ByteStrings(data, starts, self.lengths, self.width, self.common, self.stride)
@@ -423,7 +439,10 @@ def _uniform_width(lengths: I64) -> int | None:
 
 
 def _copy_used_ranges(strings: ByteStrings) -> tuple[U8, I64]:
-    """Copy the byte ranges in use into a new buffer; return it and the strings' new offsets."""
+    """Copy only the bytes that a batch's strings occupy into a new, smaller buffer.
+
+    Returns the new buffer and the offset of each string in it.
+    """
     order = np.argsort(strings.starts, kind="stable")
     starts = strings.starts[order]
     ends = np.maximum.accumulate(starts + strings.lengths[order])
@@ -484,19 +503,19 @@ def every(data: U8, size: int) -> npt.NDArray[np.void]:
 
 
 def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int, int | None]]:
-    """Split a batch of byte strings into groups of similar length.
+    """Split a batch of byte strings into groups of similar length, for vectorized processing.
 
-    For each group, yields the positions of its strings, a minimum length and a maximum length. The
-    maximum is less than twice the minimum. It is None if the strings are so long or so few that
-    they are best handled one by one. Empty strings are omitted.
+    Yields a tuple for each group: the indices of its strings, a minimum length and a maximum
+    length. The maximum is less than twice the minimum. The maximum is None if the strings are so
+    long or so few that they are best handled one by one. Empty strings are omitted.
     """
     if strings.width is not None:
         if strings.width and len(strings):
             yield slice(None), strings.width, strings.width if strings.width <= _FAR else None
         return
-    steps = _STEP_OF.take(strings.lengths, mode="clip")
+    steps = _STEP_BY_LENGTH.take(strings.lengths, mode="clip")
     order = np.argsort(steps, kind="stable")
-    stops = np.searchsorted(steps.take(order), _STEP_OF.take(_STEPS), side="right").tolist()
+    stops = np.searchsorted(steps.take(order), _STEP_BY_LENGTH.take(_STEPS), side="right").tolist()
     limits = (*_STEPS[2:], None)
     for least, limit, start, stop in zip(_STEPS[1:], limits, stops, stops[1:], strict=False):
         if start < stop:
@@ -525,7 +544,10 @@ def put(data: U8, at: I64, strings: ByteStrings) -> None:
 
 
 def _copy_fixed_length(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
-    """Copy strings of equal length, in groups small enough to stay in the CPU cache."""
+    """Copy `length` bytes from each offset `starts[i]` of `source` to offset `at[i]` of `data`.
+
+    The copies are made in groups that are small enough to stay in the CPU cache.
+    """
     places, strings, step = every(data, length), every(source, length), _CACHED // length + 1
     for first in range(0, len(at), step):
         places[at[first : first + step]] = strings[starts[first : first + step]]

@@ -115,14 +115,14 @@ def parse_timestamp(text: str, *, now_ms: int | None = None) -> int:
     if text.lower() == "now":
         return compose(_clock(now_ms))
     if (span_ms := _parse_relative_ms(text)) is not None:
-        if (then_ms := _clock(now_ms) - span_ms) < 0:
+        if (target_ms := _clock(now_ms) - span_ms) < 0:
             raise UsageError(
-                f"the relative time {_shown(text)} is before 1970; specify a shorter duration"
+                f"the relative time {_quote_input(text)} is before 1970; specify a shorter duration"
             )
-        return compose(then_ms)
+        return compose(target_ms)
     if moment := _TIME.fullmatch(text) or _NAME.fullmatch(text):
         return _parse_time(text, moment)
-    raise UsageError(f"{_shown(text)} is not a valid timestamp; {_FORMS}")
+    raise UsageError(f"{_quote_input(text)} is not a valid timestamp; {_FORMS}")
 
 
 def _clock(now_ms: int | None) -> int:
@@ -132,7 +132,7 @@ def _clock(now_ms: int | None) -> int:
 def _parse_integer(text: str) -> int:
     ts = int(text) if len(text) <= _MAX_DIGITS else MAX_TSO + 1
     if ts > MAX_TSO:
-        raise UsageError(f"{_shown(text)} is too large for a TSO, which is at most {MAX_TSO}")
+        raise UsageError(f"{_quote_input(text)} is too large for a TSO, which is at most {MAX_TSO}")
     for digits, unit in _UNIX_UNITS.items():
         if ts // 10**digits in _UNIX_TIMES:
             meant = format_ts(compose(ts * 1000 // 10**digits))
@@ -150,7 +150,7 @@ def _parse_time(text: str, match: re.Match[str]) -> int:
     year, month, day, hour, minute, second, fraction, zone = match.groups()
     if zone is None:
         raise UsageError(
-            f"{_shown(text)} has no time zone; write it as "
+            f"{_quote_input(text)} has no time zone; write it as "
             f"{year}-{month}-{day}T{hour or '00'}:{minute or '00'}:{second or '00'}Z for UTC, or "
             "replace Z with an offset like +02:00"
         )
@@ -158,13 +158,13 @@ def _parse_time(text: str, match: re.Match[str]) -> int:
         local = datetime(int(year), int(month), int(day), int(hour), int(minute), int(second or 0))
         since_epoch = local - _EPOCH - _offset(zone)
     except ValueError as e:
-        raise UsageError(f"{_shown(text)} is not a valid time: {e}") from None
+        raise UsageError(f"{_quote_input(text)} is not a valid time: {e}") from None
     # Truncate the fraction rather than round it: a backup must not go past the requested time.
     millis = int(((fraction or "") + "000")[:3])
     since_ms = since_epoch // timedelta(milliseconds=1) + millis
     if not 0 <= since_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
-            f"{_shown(text)} is outside the range of a TSO, which is from 1970 to "
+            f"{_quote_input(text)} is outside the range of a TSO, which is from 1970 to "
             f"{to_datetime(MAX_TSO):%Y-%m-%d}"
         )
     return compose(since_ms)
@@ -181,5 +181,5 @@ def _offset(zone: str) -> timedelta:
     return -ahead if zone[0] == "-" else ahead
 
 
-def _shown(text: str) -> str:
+def _quote_input(text: str) -> str:
     return ascii(text if len(text) <= 60 else text[:57] + "...")

@@ -31,7 +31,9 @@ def decode_uvarint(buf: bytes | memoryview, pos: int) -> tuple[int, int]:
     result = shift = 0
     while True:
         if pos >= len(buf):
-            raise CorruptionError("a varint is truncated")
+            raise CorruptionError(
+                "a varint is truncated: the data ends in the middle of a variable-length integer"
+            )
         byte = buf[pos]
         pos += 1
         result |= (byte & 0x7F) << shift
@@ -39,9 +41,13 @@ def decode_uvarint(buf: bytes | memoryview, pos: int) -> tuple[int, int]:
             break
         shift += 7
         if shift > _MAX_SHIFT:
-            raise CorruptionError("a varint is longer than 64 bits")
+            raise CorruptionError(
+                "the data is corrupt: a varint (variable-length integer) is longer than 64 bits"
+            )
     if result >> 64:
-        raise CorruptionError("a varint is longer than 64 bits")
+        raise CorruptionError(
+            "the data is corrupt: a varint (variable-length integer) is longer than 64 bits"
+        )
     return result, pos
 
 

@@ -68,9 +68,10 @@ class TransientError(StorageError):
 
     Examples are a busy service, a lost connection and a corrupt transfer.
 
-    `progressed` is true if this attempt stored more of a file than the previous one, so the caller
-    may reset its retry deadline. `is_answer` is true if the service responded at all. `pause` is
-    the number of seconds that the service asked the client to wait.
+      progressed  whether this attempt stored more of a file than the previous one, so that the
+                  caller may reset its retry deadline
+      is_answer   whether the service responded at all
+      pause       the number of seconds that the service asked the client to wait
     """
 
     def __init__(
@@ -96,11 +97,13 @@ class TransientError(StorageError):
 
 
 class ObjectInfo(Struct, frozen=True):
-    """An object's name, `size` in bytes and `modified` time in Unix seconds.
+    """The metadata of one object (file) in backup storage.
 
-    `kept_until` is the Unix time until which the service prevents deletion: infinity for a legal
-    hold, and 0 if the object is not protected. `stat` always sets it; a listing sets it only if
-    that needs no extra request.
+    size        the object's length in bytes
+    modified    the time of the last write, in Unix seconds
+    kept_until  the Unix time until which the service prevents deletion: infinity for a legal
+                hold, and 0 if the object is not protected. `Storage.stat` always sets this
+                field; a listing sets it only if that needs no extra request.
     """
 
     name: str
@@ -147,8 +150,8 @@ def check_name(name: str) -> None:
     """
     problem = _name_problem(name)
     if problem:
-        shown = ascii(name if len(name) <= 80 else name[:77] + "...")
-        raise StorageError(f"invalid object name {shown}: {problem}")
+        quoted_name = ascii(name if len(name) <= 80 else name[:77] + "...")
+        raise StorageError(f"invalid object name {quoted_name}: {problem}")
 
 
 def _name_problem(name: str) -> str:
@@ -279,7 +282,7 @@ class Storage(ABC):
 
     @property
     def discards(self) -> bool:
-        """Whether the storage discards all writes by design, so that nothing can be read back."""
+        """Whether this storage discards everything that is written to it, as `noop://` does."""
         return False
 
     @property
@@ -322,9 +325,10 @@ class Storage(ABC):
         """Open an object for reading at any offset. Raises NotFoundError."""
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
-        """Open an object, and prefetch its last `length` bytes if that needs no extra request.
+        """Open an object for reading at any offset, when the caller will read its end first.
 
-        `size` is the object's expected size, or 0 if it is unknown.
+        The last `length` bytes are prefetched if that needs no extra request. `size` is the
+        object's expected size, or 0 if it is unknown.
         """
         del length, size
         return self.open(name)
@@ -401,10 +405,11 @@ class Storage(ABC):
         return None
 
     def discard_staging(self, backup_name: str) -> None:  # noqa: B027 - nothing staged, nothing to do
-        """Remove the staging directory and temporary files left in a backup's directory.
+        """Remove the temporary data that an unfinished backup left in the backup's directory.
 
-        If `backup_name` is "", remove the temporary files directly in the root that are more than a
-        day old.
+        This covers temporary files and the staging directory, in which files are written before
+        they are stored. If `backup_name` is "", remove the temporary files directly in the
+        storage's root that are more than a day old.
         """
 
     @abstractmethod

@@ -47,17 +47,17 @@ class FolderMaker:
 
         `parent` is synced to disk, so that the subdirectory survives a crash.
         """
-        made = False
+        was_created = False
         with suppress(FileExistsError):
             os.mkdir(name, mode, dir_fd=parent)
-            made = True
+            was_created = True
         child = open_child(parent, name)
         try:
             status = os.fstat(child)
             known = (status.st_dev, status.st_ino)
             # Sync an existing directory too: the process that created it may not have synced it
             # yet.
-            if made or known not in self._durable:
+            if was_created or known not in self._durable:
                 fsync_directory(parent)
                 self._durable.add(known)
         except BaseException:

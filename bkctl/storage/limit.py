@@ -37,10 +37,10 @@ _OPEN_STATE = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class RateLimit(Struct, frozen=True):
-    """The settings of a write rate limit that several processes share.
+    """The settings of a limit on bytes written per second, shared by a command's processes.
 
-    The settings can be pickled. `state` is the path of the local file through which the processes
-    of one run coordinate. The first process creates it.
+    `state` is the path of the local file through which the processes coordinate. The first process
+    creates that file. The settings can be pickled and sent to worker processes.
     """
 
     bytes_per_second: int
@@ -76,7 +76,10 @@ class TokenBucket:
             raise self._failure(e) from e
 
     def take(self, nbytes: int) -> None:
-        """Wait until `nbytes` may be sent. Raises StorageError if the state file is unusable."""
+        """Block until the rate limit allows `nbytes` more bytes to be written.
+
+        Raises StorageError if the file through which processes share the limit cannot be used.
+        """
         while nbytes > 0:
             # In small steps, so that a large request does not make the others wait for all of it.
             step = min(nbytes, self._grant)
@@ -117,7 +120,7 @@ class TokenBucket:
         )
 
     def close(self) -> None:
-        """Close the state file; may be called twice."""
+        """Close the file through which processes share the rate limit. Closing twice is allowed."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -152,7 +155,10 @@ class ThrottledBody:
         return self._at
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Set the position. Bytes that are sent again count against the rate limit again."""
+        """Move the read position in the request body, so that an HTTP client can resend the body.
+
+        Bytes that are sent again count against the rate limit again.
+        """
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: len(self._data)}[whence]
         self._at = self._granted = max(0, min(base + offset, len(self._data)))
         return self._at

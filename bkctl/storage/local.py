@@ -86,7 +86,7 @@ class LocalStorage(Storage):
 
     @property
     def url(self) -> str:
-        """`local://` and the absolute path of the root."""
+        """The storage URL: `local://` followed by the absolute path of the storage's directory."""
         return f"local://{self._root}"
 
     def stat(self, name: str) -> ObjectInfo | None:
@@ -112,7 +112,9 @@ class LocalStorage(Storage):
     def _walk(self, folder: tuple[str, ...]) -> Iterator[ObjectInfo]:
         try:
             with self._folder(folder) as top:
-                for path, folders, files, fd in os.fwalk(".", dir_fd=top, onerror=_unless_gone):
+                for path, folders, files, fd in os.fwalk(
+                    ".", dir_fd=top, onerror=_raise_unless_not_found
+                ):
                     parts = (*folder, *path.split("/")[1:])
                     folders[:] = [part for part in folders if _is_listed((*parts, part))]
                     for leaf in files:
@@ -203,7 +205,12 @@ class LocalStorage(Storage):
         rename(fd, temporary, leaf)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Replace or remove an object if its content is `old`, under a lock on the old file."""
+        """Replace an object's content with `new`, or delete it if `new` is None, provided it is
+        `old`.
+
+        The existing file is locked during the update, so that only one of several concurrent
+        callers succeeds.
+        """
         check_name(name)
         *folder, leaf = name.split("/")
         with self._reporting("cannot be replaced or removed", name):
@@ -259,8 +266,9 @@ class LocalStorage(Storage):
                 os.close(source)
 
     def staging_dir(self, backup_name: str) -> Path:
-        """Create and return `<root>/<backup_name>/.bkctl-staging`, accessible only to its owner.
+        """Create and return the private directory in which a backup's files are written first.
 
+        The directory is `<root>/<backup_name>/.bkctl-staging`, and only its owner can access it.
         Anything that already has this name is removed first, because bkctl may not have created it.
         """
         check_name(backup_name)
@@ -304,8 +312,8 @@ class LocalStorage(Storage):
             by_folder.setdefault(folder, []).append(leaf)
         for folder, leaves in by_folder.items():
             parts = folder_parts(folder)
-            shown = "/".join((*parts, *leaves)) if len(leaves) == 1 else folder
-            with self._reporting("cannot be deleted", shown), suppress(FileNotFoundError):
+            error_name = "/".join((*parts, *leaves)) if len(leaves) == 1 else folder
+            with self._reporting("cannot be deleted", error_name), suppress(FileNotFoundError):
                 with self._folder(parts) as fd:
                     is_changed = remove_files(fd, leaves)
                 if is_changed:
@@ -381,7 +389,7 @@ def _is_directory(folder: int, leaf: str) -> bool:
     return stat.S_ISDIR(os.stat(leaf, dir_fd=folder, follow_symlinks=False).st_mode)
 
 
-def _unless_gone(error: OSError) -> None:
+def _raise_unless_not_found(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
 

@@ -35,12 +35,14 @@ class Metrics:
                 self._counts[more.operation] = known.plus(more)
 
     def snapshot(self) -> tuple[OperationCounts, ...]:
-        """Return the current counts, sorted by operation."""
+        """Return the storage usage statistics so far, with one entry per
+        operation, sorted by name.
+        """
         with self._lock:
             return tuple(self._counts[operation] for operation in sorted(self._counts))
 
     def take(self) -> tuple[OperationCounts, ...]:
-        """Return the current counts and reset them to zero."""
+        """Return the storage usage statistics so far, and reset the counters to zero."""
         with self._lock:
             counts, self._counts = self._counts, {}
         return tuple(counts[operation] for operation in sorted(counts))
@@ -52,7 +54,7 @@ class Metrics:
 
 
 class MetricsStorage(WrappedStorage):
-    """Wraps a storage and counts its calls in `metrics`."""
+    """A storage wrapper that records the number, duration and size of calls to another storage."""
 
     def __init__(
         self, inner: Storage, metrics: Metrics, clock: Callable[[], float] = time.monotonic
@@ -101,5 +103,5 @@ class MetricsStorage(WrappedStorage):
             yield from self._inner.list(prefix, after)
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Delete the objects, and count that as one call."""
+        """Delete the named objects, and record the deletion as a single call in the statistics."""
         self.call("delete", lambda: self._inner.delete_all(names))

@@ -22,12 +22,12 @@ class NoopStorage(Storage):
 
     @property
     def url(self) -> str:
-        """Always `noop://`."""
+        """The storage URL, which is always `noop://`."""
         return "noop://"
 
     @property
     def discards(self) -> bool:
-        """Always true."""
+        """Whether the storage discards everything that is written to it, which `noop://` does."""
         return True
 
     def stat(self, name: str) -> ObjectInfo | None:
@@ -56,7 +56,7 @@ class NoopStorage(Storage):
         raise not_found(self.url, name)
 
     def write(self, name: str, data: bytes) -> None:
-        """Discard `data`."""
+        """Accept a write of an object, and discard its data."""
         check_name(name)
 
     def create(self, name: str, data: bytes) -> None:
@@ -64,12 +64,14 @@ class NoopStorage(Storage):
         check_name(name)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Raise ChangedError: nothing is stored here."""
+        """Reject a conditional update with ChangedError, because this storage holds no objects."""
         check_name(name)
         raise changed(self.url, name)
 
     def save_file(self, name: str, path: Path) -> None:
-        """Delete the file at `path`."""
+        """Delete the local file at `path` without storing it, as this storage
+        discards all writes.
+        """
         check_name(name)
         try:
             path.unlink()
@@ -78,5 +80,5 @@ class NoopStorage(Storage):
             raise failure(self.url, name, what, "check the temporary directory") from e
 
     def delete(self, name: str) -> None:
-        """Do nothing."""
+        """Accept a deletion and do nothing, because this storage holds no objects."""
         check_name(name)

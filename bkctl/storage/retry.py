@@ -35,11 +35,13 @@ T = TypeVar("T")
 class RetryPolicy(Struct, frozen=True):
     """The settings for how long and how often a failed storage call is retried, in seconds.
 
-    `deadline` is how long one call may go without progress. The shorter `start_deadline` applies
-    until the storage has responded once, even with "busy", so that a wrong URL is reported quickly.
+      deadline        how long one call may go without progress
+      start_deadline  a shorter deadline that applies until the storage has responded once, even
+                      with "busy", so that a wrong URL is reported quickly
+      first_delay     the delay before the first retry, which doubles for each later retry
+      max_delay       the upper limit of that doubling
 
-    Delays between attempts start at `first_delay` and double up to `max_delay`. Each is randomly
-    shortened by up to half. A "busy" response may specify how long to wait.
+    Each delay is randomly shortened by up to half. A "busy" response may specify how long to wait.
     """
 
     deadline: float = 300.0
@@ -181,12 +183,12 @@ class RetryStorage(WrappedStorage):
 
     def delete_all(self, names: Iterable[str]) -> None:
         """Delete objects in batches, then delete one by one any that a batch failed to delete."""
-        at_once = self._inner.deletes_at_once
-        if not at_once:
+        batch_size = self._inner.deletes_at_once
+        if not batch_size:
             super().delete_all(names)
             return
         waiting = iter(names)
-        batches = iter(lambda: tuple(islice(waiting, at_once)), ())
+        batches = iter(lambda: tuple(islice(waiting, batch_size)), ())
         left = map_concurrently(
             lambda batch: self.call("delete", lambda: self._inner.delete_together(batch)), batches
         )
@@ -219,7 +221,10 @@ class _Tries:
         self._since = self._began = self._storage.clock()
 
     def failed(self, error: TransientError) -> None:
-        """Wait before the next attempt, or raise StorageError if it would miss the deadline."""
+        """Handle a failed attempt of a storage call by sleeping until the next attempt is due.
+
+        Raises StorageError instead if the next attempt would miss the retry deadline.
+        """
         storage, policy = self._storage, self._storage.policy
         now = storage.clock()
         took = now - self._began

@@ -33,7 +33,7 @@ class StoredObject:
 
     @classmethod
     def of_bytes(cls, data: bytes) -> StoredObject:
-        """Wrap bytes that are already in memory."""
+        """Create a reader for an object whose entire content, `data`, is already in memory."""
         return cls(read_bytes(data), len(data))
 
     def stream(self) -> ByteStream:
@@ -55,7 +55,9 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """Return the object's SHA-256, after reading whatever `stream` has not read yet."""
+        """Return the SHA-256 of the entire object, first reading any bytes that
+        are still unhashed.
+        """
         self._stream.read_to_end()
         return self._hash.digest()
 

@@ -97,15 +97,16 @@ _LIBRARIES = {
 class StorageSpec(Struct, frozen=True):
     """A parsed storage URL, which can be pickled and sent to worker processes.
 
-    `path` is the absolute directory of a local storage. `bucket` and `prefix` (without leading or
-    trailing slashes) locate a cloud storage.
-
-    `options` holds the URL's options as sorted (name, value) pairs, with br's names. str() and
-    repr() mask secret values. `passed_over` lists the unknown options, which are ignored as in br.
+      path         the absolute directory of a local storage
+      bucket       the bucket of a cloud storage
+      prefix       the directory within the bucket, without leading or trailing slashes
+      options      the URL's options as sorted (name, value) pairs, with br's names
+      passed_over  the names of unknown options, which are ignored as in br
+      rate_limit   the limit on bytes written per second, if any
+      meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
 
     `rate_limit` and `meta_cipher` do not come from the URL; the caller sets them with
-    msgspec.structs.replace. `meta_cipher` is the key for backup metadata that br encrypted. Even
-    listing such backups needs it.
+    msgspec.structs.replace. str() and repr() mask secret values.
     """
 
     scheme: str
@@ -125,8 +126,10 @@ class StorageSpec(Struct, frozen=True):
         if self.scheme == "local":
             return f"local://{self.path}"
         place = f"{self.scheme}://{self.bucket}" + (f"/{self.prefix}" if self.prefix else "")
-        shown = "&".join(f"{name}={_shown(name, value)}" for name, value in self.options)
-        return f"{place}?{shown}" if shown else place
+        query = "&".join(
+            f"{name}={_mask_option_value(name, value)}" for name, value in self.options
+        )
+        return f"{place}?{query}" if query else place
 
     @property
     def is_archive(self) -> bool:
@@ -204,9 +207,11 @@ def parse_storage(url: str) -> StorageSpec:
 def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
     """Open the storage for a parsed URL; a local root directory need not exist yet.
 
-    Network storages retry transient errors and obey `rate_limit`. If `metrics` is passed, all calls
-    are counted in it. Raises UsageError if the backend's libraries are not installed, and
-    StorageError if the cloud client cannot be created.
+    Cloud storages retry transient errors and obey the write rate limit in `spec`. If `metrics` is
+    passed, all storage calls are counted in it.
+
+    Raises UsageError if the cloud service's client libraries are not installed, and StorageError if
+    the client cannot be created.
     """
     storage = _open(spec)
     if metrics is not None:
@@ -238,9 +243,10 @@ class OpenedStorage:
 
 
 def load_backend(spec: StorageSpec) -> None:
-    """Import the backend for `spec` now, so that processes forked later need not import it.
+    """Import the module for the storage type in `spec`, such as S3, before workers are forked.
 
-    Import errors are ignored here; `open_storage` reports them.
+    The worker processes then need not each import it. Import errors are ignored here; they are
+    reported when the storage is opened.
     """
     if spec.scheme in _BACKENDS:
         _is_available(spec.scheme)
@@ -324,8 +330,8 @@ def _cloud(
 
 def _refusal(url: str, why: str) -> UsageError:
     # A malformed URL may have a secret anywhere, so omit the query and mask possible userinfo.
-    shown = re.split(r"[?#]", _mask_userinfo(url), maxsplit=1)[0]
-    return UsageError(f"storage URL {shown!a} {why}")
+    masked_url = re.split(r"[?#]", _mask_userinfo(url), maxsplit=1)[0]
+    return UsageError(f"storage URL {masked_url!a} {why}")
 
 
 def _mask_userinfo(url: str) -> str:
@@ -333,12 +339,12 @@ def _mask_userinfo(url: str) -> str:
     return re.sub(r"(:/*).*@", rf"\1{MASK}@", url, count=1, flags=re.DOTALL)
 
 
-def _shown(name: str, value: str) -> str:
+def _mask_option_value(name: str, value: str) -> str:
     if _SECRET.search(name):
         return MASK
     # An endpoint's query may hold a signature.
-    shown = re.sub(r"\?.+", f"?{MASK}", _mask_userinfo(value), flags=re.DOTALL)
-    return quote(shown, safe="/:,.@*?")
+    masked = re.sub(r"\?.+", f"?{MASK}", _mask_userinfo(value), flags=re.DOTALL)
+    return quote(masked, safe="/:,.@*?")
 
 
 def _is_available(scheme: str) -> bool:

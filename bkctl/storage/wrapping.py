@@ -21,10 +21,14 @@ class WrappedStorage(Storage):
         return f"{type(self).__name__}({self._inner!r})"
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Run one operation on the wrapped storage by calling `attempt`, and return its result.
+        """Run one operation on the wrapped storage, and return its result.
 
-        `calls` is the number of storage calls that the operation makes. `sent` is the number of
-        bytes that it sends.
+        Subclasses override this method to add retries or statistics.
+
+          operation  the operation's name, such as "save_file"
+          attempt    a function that performs the operation once
+          sent       the number of bytes that the operation sends
+          calls      the number of storage calls that the operation makes
         """
         del operation, sent, calls
         return attempt()
@@ -76,10 +80,10 @@ class WrappedStorage(Storage):
         self.call("exchange", lambda: self._inner.exchange(name, old, new), sent=len(new or b""))
 
     def save_file(self, name: str, path: Path) -> None:
-        self.call("save_file", lambda: self._inner.save_file(name, path), sent=_size_of(path))
+        self.call("save_file", lambda: self._inner.save_file(name, path), sent=_file_size(path))
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        size = sum(map(_size_of, files.values()))
+        size = sum(map(_file_size, files.values()))
         save = self._inner.save_files
         self.call("save_file", lambda: save(folder, files), sent=size, calls=len(files))
 
@@ -118,7 +122,7 @@ class _WrappedReader(RandomReader):
         self._inner.close()
 
 
-def _size_of(path: Path) -> int:
+def _file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except OSError:

@@ -29,7 +29,7 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
     except DecodeError:
         raise CorruptionError(
             f"the data is truncated or corrupt, and cannot be parsed as a {kind.DESCRIPTOR.name} "
-            "message"
+            "message (protobuf)"
         ) from None
     _check_fields(message)
     return message

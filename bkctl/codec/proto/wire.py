@@ -27,9 +27,11 @@ _MAX_NUMBER = (1 << 29) - 1
 class Field(Struct, frozen=True):
     """One field of a protobuf message that is being read from a stream.
 
-    `is_bytes` is true for a length-delimited field, such as a string or nested message. Its content
-    has not been read yet: it is the `size` bytes at offset `start`. For other fields, `value` is
-    the encoded content.
+    key          the field's tag, which combines its number and wire type
+    is_bytes     whether the field is length-delimited, such as a string or nested message
+    value        the encoded content of a field that is not length-delimited
+    start, size  the stream offset and length of a length-delimited field's content, which has
+                 not been read yet
     """
 
     key: int

@@ -162,9 +162,11 @@ class AzureStorage(CloudStorage):
             yield page
 
     def _sorted(self, prefix: str, page: ListingPage, others: Iterator[Any]) -> ListingPage:
-        """Read the remaining pages of a blob listing, and return all objects as one sorted page.
+        """Read the rest of an Azure blob listing, and return all objects as one sorted page.
 
-        Accounts with a hierarchical namespace list blobs by directory instead of in name order.
+        `page` is the page that was already read, and `others` yields the remaining pages. Sorting
+        is needed because accounts with a hierarchical namespace list blobs by directory instead of
+        in name order.
         """
         objects = list(page.objects)
         with self.reporting(prefix, "cannot be listed"):
@@ -330,7 +332,11 @@ class AzureStorage(CloudStorage):
 
     @contextmanager
     def reporting(self, name: str, what: str) -> Iterator[None]:
-        """Convert client exceptions into StorageError; `what` describes the failed operation."""
+        """Convert Azure client exceptions that are raised in a `with` block into StorageError.
+
+        The error message includes the object's `name` and the phrase `what`, such as "cannot be
+        written".
+        """
         try:
             yield
         except StorageError:
@@ -379,7 +385,9 @@ def _tier_option(spec: StorageSpec) -> dict[str, Any]:
     if not tier:
         return {}
     if tier.lower() not in _TIERS:
-        raise UsageError(f"{spec.display}: access-tier must be Hot, Cool or Cold")
+        raise UsageError(
+            f"{spec.display}: the storage URL option access-tier must be Hot, Cool or Cold"
+        )
     return {"standard_blob_tier": _TIERS[tier.lower()]}
 
 
@@ -437,7 +445,7 @@ def _read_crc32c(metadata: dict[str, str]) -> int | None:
 
 
 def _code(error: HttpResponseError) -> str:
-    """Return the service's error code as a string; the client may hold it as an enum member."""
+    """Return the error code of an Azure exception as a string, even if it is stored as an enum."""
     code = getattr(error, "error_code", None)
     return str(getattr(code, "value", code) or "")
 
@@ -461,9 +469,11 @@ LISTED = ("immutabilitypolicy", "legalhold")
 def check_container(url: str, client: ContainerClient, retention: Retention | None) -> bool:
     """Return whether an Azure container can protect individual blobs from deletion.
 
-    Azure calls this version-level immutability. Raises StorageError if `retention` needs it and it
-    is unavailable. Also raises StorageError if an immutability policy or legal hold covers the
-    entire container. Other client exceptions propagate.
+    Azure calls this version-level immutability. Raises StorageError if the container does not
+    support it although the storage URL requests a `retention` period.
+
+    Also raises StorageError if an immutability policy or legal hold covers the entire container.
+    Other client exceptions propagate.
     """
     try:
         found = client.get_container_properties()
@@ -500,7 +510,9 @@ def check_container(url: str, client: ContainerClient, retention: Retention | No
 
 
 def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPolicy:
-    """Return the immutability policy that protects an object until `until`."""
+    """Build the Azure immutability policy that protects a blob from deletion until the time
+    `until`.
+    """
     mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
     return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)
 

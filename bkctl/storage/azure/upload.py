@@ -34,7 +34,11 @@ class AzureUploadTarget(Protocol):
         """The storage URL, for error messages."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
-        """Turn the client's exceptions into StorageError."""
+        """Convert Azure client exceptions that are raised in a `with` block into StorageError.
+
+        The error message includes the object's `name` and the phrase `what`, such as "cannot be
+        written".
+        """
 
     key_options: dict[str, Any]
     """The encryption key options for every request that transfers content."""
@@ -93,4 +97,6 @@ class BlockUpload:
                 raise UploadLostError(str(line)) from e
 
     def abort(self) -> None:
-        """Do nothing: the service discards uncommitted blocks by itself."""
+        """Cancel the upload, which needs no request: Azure discards uncommitted
+        blocks by itself.
+        """

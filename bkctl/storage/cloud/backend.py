@@ -136,7 +136,7 @@ class CloudStorage(Storage):
             raise TransientError(str(e)) from e
 
     def open(self, name: str) -> RandomReader:
-        """Open a reader that is bound to the object's current version."""
+        """Open an object for reading at any offset; all reads use the version that exists now."""
         return CloudReader(self, name, self._require(name))
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
@@ -150,7 +150,11 @@ class CloudStorage(Storage):
         return stored
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read a byte range of one version of an object. The entire range must exist."""
+        """Read `length` bytes at `offset` from one version of the cloud object `name`.
+
+        `stored` is the metadata that identifies the version by its generation or ETag. The entire
+        byte range must exist.
+        """
         return self._get(name, stored, offset, length)
 
     def write(self, name: str, data: bytes) -> None:
@@ -377,12 +381,12 @@ class CloudStorage(Storage):
     ) -> None:
         """Upload `data` as the object `name` in a single request.
 
-        If `exclusive` is true, an existing object raises AlreadyExistsError. If `version` is set
-        and the object no longer has that version, ChangedError is raised. If `until` is set, the
-        object is protected from deletion until that time.
-
-        `is_file` selects the storage class from the URL, as for all large files. Other objects use
-        the default class, because they are read again soon and some classes take hours to read.
+        exclusive  if true, raise AlreadyExistsError if the object exists
+        version    if set, raise ChangedError unless the object still has this ETag or generation
+        until      if set, protect the object from deletion until this time
+        is_file    if true, use the storage class from the URL, as for all large files. Other
+                   objects use the default class, because they are read again soon and some
+                   classes take hours to read.
         """
 
     @abstractmethod
@@ -430,9 +434,11 @@ def _is_name(name: str) -> bool:
 class Stored(Struct, frozen=True):
     """The metadata of one version of an object in a cloud bucket.
 
-    `version` is the object's generation or ETag. `crc32c` is the checksum that the service reports,
-    if any. `modified` and `kept_until` are Unix times. The object is protected from deletion until
-    `kept_until`, which is 0 if it is not protected.
+    modified    the time of the last write, in Unix seconds
+    version     the object's generation or ETag
+    crc32c      the checksum that the service reports, if any
+    kept_until  the Unix time until which the object is protected from deletion, or 0 if it is
+                not protected
     """
 
     size: int
@@ -443,10 +449,14 @@ class Stored(Struct, frozen=True):
 
 
 class VersionedObjects(Protocol):
-    """The operation that a CloudReader needs from a cloud storage: reading part of an object."""
+    """The interface through which a reader fetches byte ranges of one version of a cloud object."""
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read a byte range of one version of an object. The entire range must exist."""
+        """Read `length` bytes at `offset` from one version of the cloud object `name`.
+
+        `stored` is the metadata that identifies the version by its generation or ETag. The entire
+        byte range must exist.
+        """
 
 
 class CloudReader(RandomReader):

@@ -55,8 +55,12 @@ def status_failure(
 ) -> StorageError:
     """Build the StorageError for a request that a cloud service answered with an HTTP error.
 
-    `what` says which operation failed, and `message` is the service's error text. `check` replaces
-    the default remedy for the status. `retry_after` is the response's Retry-After header.
+    url, name    the storage URL and the object's name
+    what         a phrase that says which operation failed, such as "cannot be written"
+    message      the service's error text
+    transient    if true, the error is retryable whatever the HTTP status is
+    check        advice for the user, which replaces the default advice for the status
+    retry_after  the response's Retry-After header
     """
     reason = _WHAT.get(status, "the service failed" if status >= 500 else "the request is refused")
     service_message = _shortened(message)
@@ -84,7 +88,7 @@ def _seconds(retry_after: str | None) -> float:
 
 
 def damaged(url: str, name: str, what: str) -> TransientError:
-    """Build the error for a transfer whose checksum or length is wrong."""
+    """Build the error for an upload or download of an object whose checksum or length is wrong."""
     error = failure(url, name, what, "if this happens again, check the network and its proxies")
     return TransientError(str(error))
 
@@ -120,7 +124,11 @@ def _network_reason(error: BaseException) -> tuple[str, str, bool]:
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exception and all exceptions that it wraps, in any of the ways HTTP clients use."""
+    """Yield an exception and, recursively, its underlying causes.
+
+    HTTP client libraries wrap the original network error in several different ways, all of which
+    are followed.
+    """
     seen: set[int] = set()
     waiting: list[object] = [error]
     while waiting:

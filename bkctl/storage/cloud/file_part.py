@@ -23,7 +23,8 @@ It receives the OSError, or None if the file is shorter than expected.
 class FilePart:
     """A byte range of an open local file that is to be uploaded: `size` bytes at `offset`.
 
-    If a read fails, `problem` is called to build the exception.
+    `problem` is a function that builds the exception to raise if a read fails. It receives the
+    OSError, or None if the file has become too short.
     """
 
     def __init__(self, file: BinaryIO, offset: int, size: int, problem: Problem) -> None:
@@ -65,7 +66,8 @@ class FilePart:
 class FileBody:
     """An HTTP request body that streams a byte range of a local file.
 
-    If `take` is set, it is called with the size of each read and waits for the rate limit.
+    `take` is an optional rate limiter: a function that is called with the size of each read, and
+    blocks until that many bytes may be sent.
     """
 
     def __init__(self, part: FilePart) -> None:
@@ -96,7 +98,10 @@ class FileBody:
         return self._at
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Set the position. Bytes that are sent again count against the rate limit again."""
+        """Move the read position in the request body, so that an HTTP client can resend the body.
+
+        Bytes that are sent again count against the rate limit again.
+        """
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: len(self._part)}[whence]
         self._at = max(0, min(base + offset, len(self._part)))
         return self._at

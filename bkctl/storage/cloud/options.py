@@ -39,25 +39,36 @@ def check_options(spec: StorageSpec) -> None:
 
 
 def chunk_size_option(spec: StorageSpec, multiple: int = 1, default: int = 0) -> int:
-    """Return the `chunk-size` option in bytes, rounded up to a multiple of `multiple`."""
+    """Return the size in bytes of each chunk of an upload, from the URL option `chunk-size`.
+
+    The size is rounded up to a multiple of `multiple`.
+    """
     text = spec.option("chunk-size")
     if text is None:
         return default
     size = parse_size(text)
     if not 0 < size <= MAX_CHUNK_SIZE:
-        raise UsageError(f"{spec.display}: chunk-size must be between 1 byte and 1GiB")
+        raise UsageError(
+            f"{spec.display}: the storage URL option chunk-size must be between 1 byte and 1GiB"
+        )
     return -(-size // multiple) * multiple
 
 
 def timeouts_option(spec: StorageSpec) -> tuple[float, float]:
-    """Read the `timeout` option: seconds to wait for a connection, and for the next bytes."""
+    """Return the network timeouts in seconds, based on the storage URL option `timeout`.
+
+    The first value limits the wait for a connection, and the second the wait for more data on an
+    open connection.
+    """
     text = spec.option("timeout")
     try:
         seconds = DEFAULT_TIMEOUT if text is None else float(text)
     except ValueError:
         seconds = -1
     if not 0 < seconds <= 3600:
-        raise UsageError(f"{spec.display}: timeout must be a number of seconds up to 3600")
+        raise UsageError(
+            f"{spec.display}: the storage URL option timeout must be a number of seconds up to 3600"
+        )
     return min(seconds, MAX_CONNECT_TIMEOUT), seconds
 
 
@@ -68,14 +79,14 @@ def ca_option(spec: StorageSpec) -> str:
     system's trust store, and certifi. Each client library would otherwise use its own bundle, which
     contains no private CA.
     """
-    given = spec.option("ca")
-    if given is not None and not os.path.isfile(given):
+    ca_file = spec.option("ca")
+    if ca_file is not None and not os.path.isfile(ca_file):
         raise UsageError(
-            f"{spec.display}: the file {given} in the option ca does not exist or is not a "
+            f"{spec.display}: the file {ca_file} in the option ca does not exist or is not a "
             "regular file"
         )
     variables = map(os.environ.get, ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"))
-    for path in (given, *variables, *_SYSTEM_CA_FILES):
+    for path in (ca_file, *variables, *_SYSTEM_CA_FILES):
         if path and os.path.isfile(path):
             return path
     return certifi.where()

@@ -27,7 +27,7 @@ _MAX_DAYS = 36500  # the maximum that the services accept
 class Retention(Struct, frozen=True):
     """The setting that protects backup files in a cloud bucket from deletion for a period of time.
 
-    Its mode is GOVERNANCE or COMPLIANCE.
+    The mode is GOVERNANCE or COMPLIANCE, as in S3 Object Lock.
     """
 
     span: timedelta
@@ -53,10 +53,13 @@ def retention_option(spec: StorageSpec) -> Retention | None:
     try:
         seconds = parse_duration(text)
     except UsageError as e:
-        raise UsageError(f"{spec.display}: retain: {e}") from None
+        raise UsageError(f"{spec.display}: invalid storage URL option retain: {e}") from None
     if not 0 < seconds <= _MAX_DAYS * 86400:
         raise UsageError(f"{spec.display}: the option retain must be between 1s and {_MAX_DAYS}d")
     mode = GOVERNANCE if mode is None else mode.lower()
     if mode not in (GOVERNANCE, COMPLIANCE):
-        raise UsageError(f"{spec.display}: retain-mode must be {GOVERNANCE} or {COMPLIANCE}")
+        raise UsageError(
+            f"{spec.display}: the storage URL option retain-mode must be {GOVERNANCE} or "
+            f"{COMPLIANCE}"
+        )
     return Retention(timedelta(seconds=seconds), mode)

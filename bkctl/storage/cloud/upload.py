@@ -21,13 +21,18 @@ class Identity(Struct, frozen=True):
 
     @classmethod
     def of(cls, file: BinaryIO) -> Identity:
-        """Read the attributes of an open file that will show whether it is changed later."""
+        """Record an open file's device, inode, size and modification time, to
+        detect later changes.
+        """
         status = os.fstat(file.fileno())
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 class Upload(Protocol):
-    """A file upload in progress, of which `offset` bytes are stored so far."""
+    """The interface to a chunked upload of one local file to a cloud service.
+
+    An interrupted upload can be resumed after the bytes that the service has already stored.
+    """
 
     @property
     def offset(self) -> int:

@@ -71,7 +71,7 @@ def open_storage(spec: StorageSpec) -> Storage:
 
 
 def open_bucket(spec: StorageSpec) -> GcsStorage:
-    """Open a bucket without retries."""
+    """Open the Google Cloud Storage bucket that `spec` names; failed requests are not retried."""
     endpoint = endpoint_option(spec)
     check_options(spec)
     if endpoint is None and (emulator := emulator_endpoint()) is not None:
@@ -80,7 +80,7 @@ def open_bucket(spec: StorageSpec) -> GcsStorage:
 
 
 class GcsStorage(CloudStorage):
-    """Objects in a bucket of Google Cloud Storage."""
+    """Backup storage in a Google Cloud Storage bucket. It does not retry failed requests."""
 
     most_deletes = 100
     chunk_multiple = CHUNK_MULTIPLE
@@ -382,7 +382,13 @@ class GcsStorage(CloudStorage):
     def answer_failure(
         self, name: str, what: str, status: int, message: str, retry_after: str | None = None
     ) -> StorageError:
-        """Build the error for an HTTP error response; `retry_after` is its Retry-After header."""
+        """Build the StorageError for a request that GCS answered with an HTTP error status.
+
+        name         the object's name
+        what         a phrase that says which operation failed, such as "cannot be written"
+        message      the service's error text
+        retry_after  the response's Retry-After header
+        """
         text = message.lower()
         was_damaged = status == 400 and any(word in text for word in ("crc32c", "checksum", "hash"))
         check = KEPT if status == 403 and "retention policy" in text else ""
@@ -421,7 +427,10 @@ def _is_done(answer: requests.Response) -> bool:
 
 
 def _message(error: GoogleAPICallError) -> str:
-    """Return the service's error message, because the exception's own text contains the URL."""
+    """Extract the error text that GCS sent from a client exception.
+
+    The exception's own text is not used, because it contains the request's URL.
+    """
     try:
         body = error.response.json()["error"]
         return str(body["message"] if isinstance(body, dict) else body)
@@ -491,7 +500,11 @@ def check_bucket(url: str, bucket: Any, timeout: tuple[float, float]) -> None:
 
 
 def retention_blocks_lock_error(url: str) -> StorageError:
-    """Build the error for a bucket whose retention policy prevents repository locks."""
+    """Build the error for a GCS bucket whose retention policy makes it unusable for backups.
+
+    bkctl must be able to replace and delete the repository's lock file, which such a policy
+    forbids.
+    """
     what = (
         "the repository lock cannot be renewed or released under the bucket's own retention "
         "policy or hold"

@@ -57,7 +57,7 @@ class GcsUploadTarget(Protocol):
     def answer_failure(
         self, name: str, what: str, status: int, message: str, retry_after: str | None = None
     ) -> StorageError:
-        """Build the error for an HTTP error response."""
+        """Build the StorageError for a request that GCS answered with an HTTP error status."""
 
     def network_failure(self, name: str, what: str, error: BaseException) -> StorageError:
         """Build the error for a request that received no complete response."""
@@ -69,7 +69,10 @@ class GcsUploadTarget(Protocol):
         """
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
-        """Delete the stored object and raise TransientError if its size or checksum is wrong."""
+        """Verify that an uploaded GCS object has the expected size and CRC-32C.
+
+        If it does not, the object is deleted and TransientError is raised.
+        """
 
 
 class SessionUpload:
@@ -115,7 +118,10 @@ class SessionUpload:
         self._offset = reached
 
     def resume(self, file: BinaryIO) -> None:
-        """Ask the service how many bytes it has stored, and update the checksum to that offset."""
+        """Prepare to continue an interrupted upload, by asking GCS how many bytes it has stored.
+
+        The running CRC-32C of the uploaded bytes is updated to cover exactly those bytes of `file`.
+        """
         if self._offset == self._size:
             return
         response = self._put(b"", {"Content-Range": f"bytes */{self._size}"})

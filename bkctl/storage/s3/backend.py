@@ -40,18 +40,18 @@ from bkctl.storage.s3.checks import (
     encode,
     encoded_crc32c,
     has_md5,
+    object_crc32c,
     parse_get_response,
     upload_matches_checksum,
-    whole_crc32c,
 )
 from bkctl.storage.s3.checksums import SentChecksums
 from bkctl.storage.s3.client import is_amazon, open_client
 from bkctl.storage.s3.failures import (
     UNSUPPORTED_STATUSES,
     ExpiredTokenError,
+    http_status,
     is_not_implemented,
     reporting,
-    status_of,
 )
 from bkctl.storage.s3.object_lock import check_bucket, kept_until
 from bkctl.storage.s3.upload import MIN_PART_SIZE, MultipartUpload
@@ -79,7 +79,7 @@ def open_storage(spec: StorageSpec) -> Storage:
 
 
 def open_bucket(spec: StorageSpec) -> S3Storage:
-    """Open a bucket without retries."""
+    """Open the S3 bucket that `spec` names; failed requests are not retried."""
     return S3Storage(spec)
 
 
@@ -151,7 +151,7 @@ class S3Storage(CloudStorage):
                     Bucket=self._bucket, Key=key, ChecksumMode="ENABLED"
                 )
             except ClientError as e:
-                if status_of(e) == 404:
+                if http_status(e) == 404:
                     return None
                 self._raise_detailed_error(key, e)
                 raise
@@ -159,7 +159,7 @@ class S3Storage(CloudStorage):
                 size=found["ContentLength"],
                 modified=found["LastModified"].timestamp(),
                 version=found["ETag"],
-                crc32c=whole_crc32c(found),
+                crc32c=object_crc32c(found),
                 kept_until=kept_until(found),
             )
 
@@ -168,7 +168,7 @@ class S3Storage(CloudStorage):
 
         A HEAD response has no body, so it does not say why the request was refused.
         """
-        if status_of(error) in (400, 401, 403):
+        if http_status(error) in (400, 401, 403):
             self.client.get_object(Bucket=self._bucket, Key=key, Range="bytes=0-0")["Body"].close()
 
     def _pages(
@@ -236,9 +236,9 @@ class S3Storage(CloudStorage):
             try:
                 found: Any = self.client.get_object(Bucket=self._bucket, Key=key, **which)  # type: ignore[arg-type]
             except ClientError as e:
-                if status_of(e) in (404, 412):
+                if http_status(e) in (404, 412):
                     raise not_found(self.url, name) from None
-                if status_of(e) == 416:
+                if http_status(e) == 416:
                     return {}, b""
                 raise
             with found["Body"] as body:
@@ -264,9 +264,9 @@ class S3Storage(CloudStorage):
                 for _ in range(2):
                     self.sums.send(b"", self.client.put_object, **place, IfNoneMatch="*")
             except ClientError as e:
-                if status_of(e) != 412 and not is_not_implemented(e):
+                if http_status(e) != 412 and not is_not_implemented(e):
                     raise
-                return status_of(e) == 412
+                return http_status(e) == 412
             finally:
                 self.client.delete_object(**place)
         return False
@@ -338,9 +338,9 @@ class S3Storage(CloudStorage):
                     **settings,
                 )
             except ClientError as e:
-                if exclusive and status_of(e) == 412:
+                if exclusive and http_status(e) == 412:
                     raise already_exists(self.url, name) from None
-                if "IfMatch" in settings and status_of(e) in (404, 412):
+                if "IfMatch" in settings and http_status(e) in (404, 412):
                     raise changed(self.url, name) from None
                 if {"IfMatch", "IfNoneMatch"} & settings.keys() and is_not_implemented(e):
                     raise _NoConditionsError from None
@@ -391,7 +391,10 @@ class S3Storage(CloudStorage):
         return self._begin_parts(key, crc)
 
     def head(self, name: str) -> Stored | None:
-        """Return an object's metadata, or None if it does not exist. Used by MultipartUpload."""
+        """Return an S3 object's metadata, or None if it does not exist.
+
+        This method is public so that multipart uploads can look up the object that they write.
+        """
         return self._head(name)
 
     def _delete(self, name: str) -> None:
@@ -406,7 +409,7 @@ class S3Storage(CloudStorage):
             try:
                 answer = self.client.delete_objects(Bucket=self._bucket, Delete=objects)
             except ClientError as e:
-                if status_of(e) not in UNSUPPORTED_STATUSES:
+                if http_status(e) not in UNSUPPORTED_STATUSES:
                     raise
                 return None
             return [keys[error["Key"]] for error in answer.get("Errors", ())]
@@ -427,7 +430,7 @@ class S3Storage(CloudStorage):
                     # Conditional deletion is newer than the other conditions, so some services
                     # reject it.
                     self._delete(name)
-                elif status_of(e) in (404, 412):
+                elif http_status(e) in (404, 412):
                     raise changed(self.url, name) from None
                 else:
                     raise
@@ -455,7 +458,7 @@ class S3Storage(CloudStorage):
             except ClientError as e:
                 # This permission is rarely granted, and some services do not support the call. A
                 # lifecycle rule on the bucket must then remove the uploads.
-                if status_of(e) not in (403, 404, 405, 501):
+                if http_status(e) not in (403, 404, 405, 501):
                     raise
 
     def _disconnect(self) -> None:
@@ -464,7 +467,11 @@ class S3Storage(CloudStorage):
 
     @contextmanager
     def reporting(self, name: str, what: str) -> Iterator[None]:
-        """Convert client exceptions into StorageError; `what` describes the failed operation."""
+        """Convert S3 client exceptions that are raised in a `with` block into StorageError.
+
+        The error message includes the object's `name` and the phrase `what`, such as "cannot be
+        written".
+        """
         client = self.client
         try:
             with reporting(self.url, client.meta.endpoint_url, name, what):

@@ -81,10 +81,10 @@ def parse_get_response(found: Mapping[str, Any]) -> Stored | None:
     if size is None:
         return None
     modified = found["LastModified"].timestamp()
-    return Stored(int(size[1]), modified, found["ETag"], whole_crc32c(found))
+    return Stored(int(size[1]), modified, found["ETag"], object_crc32c(found))
 
 
-def whole_crc32c(found: Mapping[str, Any]) -> int | None:
+def object_crc32c(found: Mapping[str, Any]) -> int | None:
     """Return the CRC-32C of an entire S3 object, or None if it is not known.
 
     The value comes from the metadata that bkctl stored with the object, or from S3's own checksum.
@@ -94,7 +94,7 @@ def whole_crc32c(found: Mapping[str, Any]) -> int | None:
     if re.fullmatch(r"[A-Za-z0-9+/]{6}==", ours):
         return int.from_bytes(base64.b64decode(ours), "big")
     encoded = str(found.get("ChecksumCRC32C", ""))
-    is_whole = "-" not in found["ETag"] or found.get("ChecksumType") == "FULL_OBJECT"
-    if not encoded or not is_whole or "-" in encoded:
+    covers_entire_object = "-" not in found["ETag"] or found.get("ChecksumType") == "FULL_OBJECT"
+    if not encoded or not covers_entire_object or "-" in encoded:
         return None
     return int.from_bytes(base64.b64decode(encoded), "big")

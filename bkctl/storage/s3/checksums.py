@@ -12,7 +12,7 @@ from typing import Any
 from botocore.exceptions import ClientError
 
 from bkctl.storage.s3.checks import encoded_crc32c, encoded_md5
-from bkctl.storage.s3.failures import status_of
+from bkctl.storage.s3.failures import http_status
 
 
 class SentChecksums:
@@ -61,7 +61,7 @@ class SentChecksums:
         if (
             "checksum" in error_text
             and "mismatch" not in error_text
-            and status_of(error) in (400, 501)
+            and http_status(error) in (400, 501)
         ):
             was_sent, self.are_crc32c = self.are_crc32c, False
             return was_sent

@@ -96,8 +96,8 @@ def open_client(spec: StorageSpec) -> S3Client:
     client.meta.events.register("before-call.s3.HeadBucket", _take_redirects_as_answers)
     for operation in ("DeleteObjects", "PutObjectRetention"):
         client.meta.events.register(f"before-call.s3.{operation}", _add_md5)
-    made: S3Client = client
-    return made
+    typed_client: S3Client = client
+    return typed_client
 
 
 def _add_md5(params: dict[str, Any], **_: object) -> None:
@@ -134,7 +134,7 @@ def _addressing_style(
 def _is_true(spec: StorageSpec, option: str) -> bool:
     text = (spec.option(option) or "false").lower()
     if text not in ("true", "false", "1", "0"):
-        raise UsageError(f"{spec.display}: {option} must be true or false")
+        raise UsageError(f"{spec.display}: the storage URL option {option} must be true or false")
     return text in ("true", "1")
 
 

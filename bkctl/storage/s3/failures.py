@@ -75,10 +75,14 @@ class ExpiredTokenError(StorageError):
 
 @contextmanager
 def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") -> Iterator[None]:
-    """Convert client exceptions into StorageError; `what` describes the failed operation.
+    """Convert S3 client exceptions that are raised in a `with` block into StorageError.
 
-    `url` and `name` identify the object, and `endpoint` the service. `check` overrides the default
-    remedy for a refused request.
+    The arguments are used in the error message:
+
+      url, name  the storage URL and the object's name
+      endpoint   the service's address
+      what       a phrase that says which operation failed, such as "cannot be written"
+      check      advice for the user, which replaces the default advice for a refused request
     """
     try:
         yield
@@ -120,7 +124,7 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
         url,
         name,
         what,
-        status_of(error),
+        http_status(error),
         f"{code} {message}" if code and not code.isdigit() else message,
         transient=code in _TRANSIENT_CODES,
         check=check or _CODE_CHECKS.get(code, ""),
@@ -146,10 +150,10 @@ def credentials_unavailable_error(url: str, name: str, what: str) -> TransientEr
 def is_not_implemented(error: ClientError) -> bool:
     """Return whether the service rejected a request as not implemented."""
     return (
-        status_of(error) == 501 or error.response.get("Error", {}).get("Code") == "NotImplemented"
+        http_status(error) == 501 or error.response.get("Error", {}).get("Code") == "NotImplemented"
     )
 
 
-def status_of(error: ClientError) -> int:
+def http_status(error: ClientError) -> int:
     """Return the HTTP status of an error response, or 0 if it has none."""
     return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))

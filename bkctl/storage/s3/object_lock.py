@@ -16,7 +16,7 @@ from botocore.exceptions import ClientError
 
 from bkctl.storage.base import failure
 from bkctl.storage.cloud.retention import COMPLIANCE
-from bkctl.storage.s3.failures import UNSUPPORTED_STATUSES, reporting, status_of
+from bkctl.storage.s3.failures import UNSUPPORTED_STATUSES, http_status, reporting
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -44,7 +44,7 @@ def check_bucket(url: str, client: S3Client, bucket: str, mode: str) -> None:
                 raise failure(url, "", what, check) from e
             if (
                 code != "ObjectLockConfigurationNotFoundError"
-                and status_of(e) not in UNSUPPORTED_STATUSES
+                and http_status(e) not in UNSUPPORTED_STATUSES
             ):
                 raise
             found = {}

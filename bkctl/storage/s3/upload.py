@@ -51,7 +51,11 @@ class S3UploadTarget(Protocol):
         """Return an object's metadata, or None if it does not exist."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
-        """Turn the client's exceptions into StorageError."""
+        """Convert S3 client exceptions that are raised in a `with` block into StorageError.
+
+        The error message includes the object's `name` and the phrase `what`, such as "cannot be
+        written".
+        """
 
 
 class Part(Struct, frozen=True):

@@ -131,7 +131,10 @@ class RunMetrics(CommandMetrics):
             self._metrics["storage_received_bytes_total"].inc(count.bytes_received)
 
     def finish(self, report: Report | CommandOutcome, exit_code: int, now: float) -> None:
-        """Record the run's outcome; `now` is in Unix seconds."""
+        """Update the metrics with the final status, errors and totals of the backup command.
+
+        `now` is the time at which the command ended, in Unix seconds.
+        """
         assert isinstance(report, Report)
         for error in report.errors:
             self._metrics["error_counter"].labels(error.kind).inc()

@@ -35,12 +35,17 @@ class MetricFamily(Struct, frozen=True):
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The constructor arguments for the metric, other than its name and help text."""
+        """The keyword arguments (label names, buckets) for creating this
+        prometheus_client metric.
+        """
         return {"labelnames": self.labels} | ({"buckets": self.buckets} if self.buckets else {})
 
 
 class CommandMetrics(Listener):
-    """The metrics of one run of a command. Call `render` after the run has ended."""
+    """The Prometheus metrics that are collected during one execution of a bkctl command.
+
+    Call `render` after the command has ended to get the text for the metrics file.
+    """
 
     def __init__(self, command: str, families: Sequence[MetricFamily]) -> None:
         self.prefix = f"{PREFIX}{command}_"

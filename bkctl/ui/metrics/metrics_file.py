@@ -55,7 +55,7 @@ def read_samples(path: Path) -> Samples:
     except FileNotFoundError:
         return {}
     except OSError as e:
-        raise CorruptionError(f"{path}: the file cannot be read ({e.strerror})") from None
+        raise CorruptionError(f"{path}: the metrics file cannot be read ({e.strerror})") from None
     if len(data) > _MAX_BYTES:
         raise CorruptionError(f"{path}: the file is too large to be a bkctl metrics file")
     try:
@@ -66,7 +66,9 @@ def read_samples(path: Path) -> Samples:
         }
     # The parser raises any of these, depending on where the text is truncated.
     except (ValueError, LookupError, TypeError, AttributeError):
-        raise CorruptionError(f"{path}: the file is not in Prometheus text format") from None
+        raise CorruptionError(
+            f"{path}: the file is not in Prometheus text format, as a metrics file must be"
+        ) from None
     if not all(math.isfinite(value) and value >= 0 for value in samples.values()):
         raise CorruptionError(
             f"{path}: the file is corrupt: a metric value is negative or not a finite number"
@@ -104,11 +106,13 @@ def render_accumulated(
     exposed_name: Callable[[str], str],
     is_kept: Callable[[str], bool],
 ) -> bytes:
-    """Render a run's metrics in Prometheus text format, continuing from the previous run's values.
+    """Render a command's metrics in Prometheus text format, continuing from its last execution.
 
-    The previous values, `before`, are added to counters and histograms. A gauge keeps its previous
-    value if it has one and `is_kept` returns true. `exposed_name` returns the name under which a
-    counter is written.
+    run           the metrics that were collected during this execution
+    before        the values in the existing metrics file, which are added to counters and
+                  histograms
+    exposed_name  maps a counter's name to the name under which it is written
+    is_kept       returns true for the name of a gauge that keeps its value from `before`, if any
     """
     registry = CollectorRegistry()
     registry.register(_Continued(run, before, exposed_name, is_kept))
@@ -135,7 +139,7 @@ class _Continued(Collector):
         is_renamed = kind == "counter" and self._exposed_name(family.name) == family.name
         # The library appends `_total` to every counter, so a counter with TiKV's name must be
         # untyped.
-        shown = Metric(family.name, family.documentation, "unknown" if is_renamed else kind)
+        accumulated = Metric(family.name, family.documentation, "unknown" if is_renamed else kind)
         for sample in family.samples:
             if sample.name == f"{family.name}_created":
                 continue
@@ -145,5 +149,5 @@ class _Continued(Collector):
                 value += self._before.get(key, 0.0)
             elif self._is_kept(name):
                 value = self._before.get(key, value)
-            shown.add_sample(name, sample.labels, value)
-        return shown
+            accumulated.add_sample(name, sample.labels, value)
+        return accumulated

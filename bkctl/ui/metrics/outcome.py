@@ -8,18 +8,24 @@ MAX_REPORTED_FAILURES = 100
 
 
 class Failure(Struct, frozen=True):
-    """One error of a command: its kind from `bkctl.errors`, and its message."""
+    """One error with which a command ended, as it is reported to hook commands and metrics.
+
+    `kind` is one of the error categories that `bkctl.errors` defines.
+    """
 
     kind: str
     message: str
 
 
 class CommandOutcome(Struct, frozen=True):
-    """The outcome of one run of `command`; `status` is ok, damaged, failed or cancelled.
+    """The outcome of a command other than backup, as it is reported to hook commands and metrics.
 
-    `name` is the backup's name, if the command concerned one backup. `files` and `size` (bytes) are
-    the amounts processed. `result` is the document that `--json` prints, or None if the command
-    ended before producing it.
+    command  the name of the bkctl command
+    status   ok, damaged, failed or cancelled
+    name     the backup's name, if the command concerned one backup
+    files    the number of files processed
+    size     the number of bytes processed
+    result   the document that `--json` prints, or None if the command ended before producing it
     """
 
     command: str

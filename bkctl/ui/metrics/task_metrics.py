@@ -41,7 +41,10 @@ class TaskMetrics(CommandMetrics):
             self._metrics["runs_total"].labels(status)
 
     def finish(self, outcome: Report | CommandOutcome, exit_code: int, now: float) -> None:
-        """Record the run's outcome; `now` is in Unix seconds."""
+        """Update the metrics with the command's final status, errors and totals.
+
+        `now` is the time at which the command ended, in Unix seconds.
+        """
         assert isinstance(outcome, CommandOutcome)
         for error in outcome.errors:
             self._metrics["errors_total"].labels(error.kind).inc()

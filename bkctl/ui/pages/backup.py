@@ -9,7 +9,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
-from bkctl.ui.reports.backups import backup_properties, shown_keys
+from bkctl.ui.reports.backups import backup_properties, format_key_range
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import with_names
 
@@ -29,14 +29,18 @@ _NO_PACE = (
 
 
 def backup_page(details: BackupDetails, url: str, now: float) -> str:
-    """Return the HTML page of a backup in the repository at `url`; `now` is in Unix seconds."""
+    """Return an HTML page that describes one backup: its chain, contents and throughput.
+
+    `url` is the URL of the repository that holds the backup. `now` is the current time in Unix
+    seconds.
+    """
     families = [(each.cf, "", each.totals) for each in details.families]
     return html.page(
         details.summary.name,
         f"in {url}",
         [
             html.figures(_figures(details)),
-            html.section("Errors", html.lines(_troubles(details)), look="bad"),
+            html.section("Errors", html.lines(_describe_problems(details)), look="bad"),
             html.section("Backup chain, in restore order", _chain(details)),
             html.section("Throughput", *_speed(details)),
             html.section("By column family", html.bars(_shares(families))),
@@ -58,22 +62,22 @@ def _figures(details: BackupDetails) -> Iterator[tuple[str, str]]:
         yield _seconds(report.seconds), "duration"
 
 
-def _troubles(details: BackupDetails) -> Iterator[str]:
+def _describe_problems(details: BackupDetails) -> Iterator[str]:
     report = details.report
     if details.summary.remark:
         yield details.summary.remark
     if report is None:
         return
-    troubles = [
+    problems = [
         *(
             f"region {each.region_id}: {each.kind}: {with_names(each.message)}"
             for each in report.errors
         ),
-        *(f"no region covered {shown_keys(gap)}" for gap in report.gaps),
+        *(f"no region covered {format_key_range(gap)}" for gap in report.gaps),
     ]
-    yield from troubles[:_MAX_LISTED]
-    if len(troubles) > _MAX_LISTED:
-        yield f"and {format_count(len(troubles) - _MAX_LISTED)} more (see --json)"
+    yield from problems[:_MAX_LISTED]
+    if len(problems) > _MAX_LISTED:
+        yield f"and {format_count(len(problems) - _MAX_LISTED)} more (see --json)"
 
 
 def _chain(details: BackupDetails) -> str:
@@ -99,7 +103,10 @@ def _speed(details: BackupDetails) -> Iterator[str]:
 
 
 def _rates(pace: Pace) -> str:
-    """Return a chart of bytes read per second, or "" if the run was too short for one."""
+    """Return an HTML chart of the bytes per second that a backup read over its duration.
+
+    Returns "" if the backup finished too quickly for a useful chart.
+    """
     joined = -(-len(pace.plain_bytes) // _MAX_COLUMNS)
     starts = range(0, len(pace.plain_bytes), joined or 1)
     step = pace.step * joined
@@ -121,7 +128,7 @@ def _slow(slow: SlowRange, most: float) -> Bar:
     others = f" and {format_count(slow.regions - 1, 'neighbour')}" if slow.regions > 1 else ""
     return Bar(
         f"region {slow.region_id}{others}",
-        shown_keys(KeyRange(slow.start_key, slow.end_key)),
+        format_key_range(KeyRange(slow.start_key, slow.end_key)),
         (BarSpan(0.0, scan), BarSpan(scan, end, "pale")),
         _seconds(slow.seconds),
         format_size(slow.total_bytes),
@@ -130,10 +137,13 @@ def _slow(slow: SlowRange, most: float) -> Bar:
 
 def _regions(details: BackupDetails) -> Iterator[str]:
     largest = sorted(details.regions, key=lambda region: -region.totals.size)
-    shown, rest = largest[:_MAX_LISTED], largest[_MAX_LISTED:]
+    listed, rest = largest[:_MAX_LISTED], largest[_MAX_LISTED:]
     yield html.bars(
         _shares(
-            [(f"region {each.region_id}", shown_keys(each.keys), each.totals) for each in shown]
+            [
+                (f"region {each.region_id}", format_key_range(each.keys), each.totals)
+                for each in listed
+            ]
         )
     )
     if rest:

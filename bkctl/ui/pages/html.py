@@ -29,8 +29,8 @@ _MAX_STEPS_IN = 8
 class BarSpan(Struct, frozen=True):
     """A coloured segment of one bar in an HTML bar chart.
 
-    `start` and `end` are fractions of the chart's width. If they are equal, a dot is drawn. `look`
-    is a CSS class: `pale` for secondary information, `bad` for errors, or empty.
+    start, end  the segment's edges as fractions of the chart's width; equal values draw a dot
+    look        a CSS class: `pale` for secondary information, `bad` for errors, or empty
     """
 
     start: float
@@ -39,10 +39,14 @@ class BarSpan(Struct, frozen=True):
 
 
 class Bar(Struct, frozen=True):
-    """One row of an HTML bar chart: a label, the bar's segments and a value.
+    """One row of an HTML bar chart.
 
-    `note` is shown below the label, and `value_note` below the value. The label is indented by
-    `depth` levels.
+    label       the text to the left of the bar
+    note        smaller text below the label
+    spans       the bar's coloured segments
+    value       the text to the right of the bar
+    value_note  smaller text below the value
+    depth       the label's indentation level
     """
 
     label: str
@@ -54,7 +58,12 @@ class Bar(Struct, frozen=True):
 
 
 class ChartColumn(Struct, frozen=True):
-    """A column of a chart, with a `height` from 0 to 1 and the tooltip `title`."""
+    """One vertical bar of an HTML column chart.
+
+    height  a fraction of the chart's height, from 0 to 1
+    title   the tooltip text
+    look    a CSS class that selects the colour, or empty for the default
+    """
 
     height: float
     title: str
@@ -86,7 +95,7 @@ def page(title: str, subtitle: str, body: Iterable[str], now: float, state: str 
 
 
 def to_minute(moment: datetime) -> str:
-    """Format a time to the minute, without a zone; the page's footer states the zone."""
+    """Format a time for an HTML page as `YYYY-MM-DD HH:MM`; the page's footer states the zone."""
     return f"{moment:%Y-%m-%d %H:%M}"
 
 
@@ -109,7 +118,7 @@ def facts(items: Iterable[tuple[str, str]]) -> str:
 
 
 def lines(paragraphs: Iterable[str], look: str = "") -> str:
-    """Return an HTML paragraph for each line, with the CSS class `look`."""
+    """Return one HTML `<p>` element for each text in `paragraphs`, with the CSS class `look`."""
     return "".join(f'<p class="{look}">{text(line)}</p>\n' for line in paragraphs)
 
 
@@ -119,11 +128,14 @@ def legend(items: Iterable[tuple[str, str]]) -> str:
     return f'<p class="legend">{"".join(parts)}</p>\n'
 
 
-def bars(shown: Iterable[Bar], axis: Sequence[str] = ()) -> str:
-    """Return an HTML bar chart, with the `axis` labels above it from left to right."""
+def bars(rows: Iterable[Bar], axis: Sequence[str] = ()) -> str:
+    """Return the HTML of a horizontal bar chart, or "" if there are no rows.
+
+    `axis` holds the labels that are spread from left to right above the bars.
+    """
     ends = "".join(f"<span>{text(end)}</span>" for end in axis)
     above = f'<div class="bar axis"><b></b><div>{ends}</div><b></b></div>\n' if axis else ""
-    inner = "".join(map(_bar, shown))
+    inner = "".join(map(_bar, rows))
     return f'<div class="{"timed" if axis else ""}">{above}{inner}</div>\n' if inner else ""
 
 
@@ -148,7 +160,7 @@ def _span(span: BarSpan) -> str:
     return f'<i class="{span.look}" style="left:{start:.2f}%;width:{end - start:.2f}%"></i>'
 
 
-def columns(shown: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str:
+def columns(series: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str:
     """Return the HTML of a column chart.
 
     `most` is the label for the top of the vertical axis. `ends` holds the labels for the left and
@@ -158,11 +170,11 @@ def columns(shown: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str
         f'<rect x="{place + 0.1:.1f}" y="{100 - column.height * 100:.2f}" width="0.8" '
         f'height="{column.height * 100:.2f}" class="{column.look}">'
         f"<title>{text(column.title)}</title></rect>"
-        for place, column in enumerate(shown)
+        for place, column in enumerate(series)
     )
     below = "".join(f"<span>{text(end)}</span>" for end in ends)
     return (
         f'<div class="columns"><span>{text(most)}</span>'
-        f'<svg viewBox="0 0 {len(shown)} 100" preserveAspectRatio="none">{drawn}</svg></div>\n'
+        f'<svg viewBox="0 0 {len(series)} 100" preserveAspectRatio="none">{drawn}</svg></div>\n'
         f'<div class="ends">{below}</div>\n'
     )

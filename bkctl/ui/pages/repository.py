@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _MAX_BACKUPS = 1000
 _MAX_COLUMNS = 120
-_MAX_TROUBLES = 30
+_MAX_PROBLEMS = 30
 
 
 def repository_page(catalog: Catalog, now: float) -> str:
@@ -27,11 +27,11 @@ def repository_page(catalog: Catalog, now: float) -> str:
     complete = [backup for backup in catalog.backups if backup.is_complete]
     facts = [backup.facts for backup in complete]
     found = [step for root in catalog.chains.roots for step in _walk(root)]
-    shown = found[-_MAX_BACKUPS:]
-    time = Timeline([node.backup for node, _ in shown])
+    listed = found[-_MAX_BACKUPS:]
+    time = Timeline([node.backup for node, _ in listed])
     has_several = len({(each.cluster_id, each.store_id) for each in facts}) > 1
-    bars = [time.bar(node.backup, _notes(node, has_several), depth) for node, depth in shown]
-    older = len(found) - len(shown)
+    bars = [time.bar(node.backup, _notes(node, has_several), depth) for node, depth in listed]
+    older = len(found) - len(listed)
     return html.page(
         "Backups",
         catalog.url,
@@ -44,7 +44,7 @@ def repository_page(catalog: Catalog, now: float) -> str:
                     (_age(complete, now), "since the newest backup"),
                 ]
             ),
-            html.section("Problems", html.lines(_troubles(found)), look="bad"),
+            html.section("Problems", html.lines(_list_problems(found)), look="bad"),
             html.section("Backup sizes, oldest first", _sizes(catalog)),
             html.section(
                 "Timeline",
@@ -76,15 +76,15 @@ def _notes(node: ChainNode, has_several_stores: bool) -> Iterator[str]:
     yield from backup.marks.tags
 
 
-def _troubles(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
-    troubles = [
+def _list_problems(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
+    lines = [
         f"{node.backup.name}: {'; '.join([node.backup.state.value, *problems])}"
         for node, _ in found
         if (problems := [*describe_problems(node), *_describe_dependents(node)])
     ]
-    yield from troubles[-_MAX_TROUBLES:]
-    if len(troubles) > _MAX_TROUBLES:
-        yield f"and {format_count(len(troubles) - _MAX_TROUBLES, 'older one')}"
+    yield from lines[-_MAX_PROBLEMS:]
+    if len(lines) > _MAX_PROBLEMS:
+        yield f"and {format_count(len(lines) - _MAX_PROBLEMS, 'older one')}"
 
 
 def _describe_dependents(node: ChainNode) -> Iterator[str]:

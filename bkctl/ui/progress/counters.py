@@ -21,9 +21,10 @@ class ActiveRange(Struct):
 
 
 class ProgressCounters:
-    """The counts of key ranges, key-value pairs and bytes that a run has processed so far.
+    """The numbers of key ranges, key-value pairs and bytes that a command has processed so far.
 
-    Progress listeners update the counts and display them. `clock` returns monotonic seconds.
+    The progress displays update these counters and show them. `clock` is a function like
+    `time.monotonic`, which is used to compute the speed and the remaining time.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -32,7 +33,11 @@ class ProgressCounters:
         self.started(0, None)
 
     def started(self, total_ranges: int, approximate_keys: int | None) -> None:
-        """Reset the counters and start the clock for a run of `total_ranges` ranges."""
+        """Reset the progress counters and the elapsed time when a command starts its work.
+
+        `total_ranges` is the number of key ranges to process. `approximate_keys` is the estimated
+        number of keys in those ranges, or None if it is unknown.
+        """
         self._started_at = self._clock()
         self._passed_keys = 0
         self._done_kvs = self._done_bytes = 0
@@ -53,7 +58,9 @@ class ProgressCounters:
     def range_done(self, worker: int, kvs: int, plain_bytes: int, count: int = 1) -> None:
         """Record that a worker has finished its key range, and add its output to the totals.
 
-        `count` is the number of planned ranges that were combined into this one.
+        kvs          the number of key-value pairs that the worker wrote for the range
+        plain_bytes  their uncompressed size
+        count        the number of planned key ranges that the worker processed as this one range
         """
         self.done += count
         self._done_kvs += kvs
@@ -84,7 +91,7 @@ class ProgressCounters:
 
     @property
     def elapsed(self) -> float:
-        """The seconds since the run started."""
+        """The number of seconds since the command started to process key ranges."""
         return max(0.0, self._clock() - self._started_at)
 
     @property
@@ -94,9 +101,10 @@ class ProgressCounters:
 
     @property
     def seconds_left(self) -> float | None:
-        """The estimated remaining seconds at the average speed so far, or None if unknown.
+        """The estimated seconds until all key ranges are processed, or None if that is unknown.
 
-        Progress is measured in keys if the Region map has key estimates, and otherwise in ranges.
+        The estimate uses the average speed so far. Progress is measured in keys if the Regions'
+        approximate key counts are known, and otherwise in key ranges.
         """
         finished = self.done + self.failed
         if finished >= self.total:

@@ -14,14 +14,15 @@ from bkctl.ui.terminal import log
 
 
 class JsonListener(PeriodicListener):
-    """A progress listener that logs a command's progress as JSON events.
+    """A progress display for `--log-format json`, which logs progress as JSON events.
 
-    `clock` returns monotonic seconds.
+    `clock` is a function like `time.monotonic`. If `logs_progress` is false, the periodic totals
+    are omitted, but the start and each finished or failed key range are still logged.
     """
 
-    def __init__(self, clock: Callable[[], float], *, says_progress: bool) -> None:
+    def __init__(self, clock: Callable[[], float], *, logs_progress: bool) -> None:
         super().__init__(clock)
-        self._says_progress = says_progress
+        self._logs_progress = logs_progress
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
         super().started(total_ranges, approximate_keys, jobs)
@@ -59,7 +60,7 @@ class JsonListener(PeriodicListener):
 
     def show_progress(self, *, finished: bool = False) -> None:
         tally = self.tally
-        if not self._says_progress:
+        if not self._logs_progress:
             return
         left = tally.seconds_left
         log.detail(
@@ -76,7 +77,11 @@ class JsonListener(PeriodicListener):
 
 
 def log_report(report: Report) -> None:
-    """Log a run's skipped Regions, and whether its backup was finalized."""
+    """Log the result of a backup as JSON events, if the log format is JSON.
+
+    There is one event for each skipped Region. A last event gives the totals, and says whether the
+    backup was finalized by writing its backupmeta.
+    """
     for skip in report.skipped:
         message = f"region {skip.region_id} skipped: {skip.reason}"
         log.detail("range_skipped", message, region_id=skip.region_id, reason=skip.reason)

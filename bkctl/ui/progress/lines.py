@@ -64,5 +64,5 @@ class LogFileOnlyStream(QuietStream):
         super().__init__(io.StringIO())
 
     def write(self, text: str) -> int:
-        """Discard the text, and return its length as if it had been written."""
+        """Discard the text instead of printing it, and return its length as a text stream must."""
         return len(text)

@@ -46,7 +46,7 @@ def make_listener(
             raise UsageError(
                 "--progress rich cannot be combined with --log-format json; remove one of them"
             )
-        return JsonListener(clock, says_progress=mode != "none")
+        return JsonListener(clock, logs_progress=mode != "none")
     stream = stream or sys.stderr
     if mode == "none" or stream is None:  # a closed stderr is None
         return Listener()
@@ -75,11 +75,11 @@ class PlainListener(PeriodicListener):
         self, stream: QuietStream, clock: Callable[[], float], *, says_why: bool = True
     ) -> None:
         super().__init__(clock)
-        self._stream, self._says_why = stream, says_why
+        self._stream, self._shows_errors = stream, says_why
 
     def show_progress(self, *, finished: bool = False) -> None:
         self._stream.line(self.tally.format_summary(finished=finished))
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        self._stream.line(failure_line(backup_range, kind, message if self._says_why else ""))
+        self._stream.line(failure_line(backup_range, kind, message if self._shows_errors else ""))
         super().range_failed(worker, backup_range, kind, message)

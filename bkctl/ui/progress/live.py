@@ -41,7 +41,7 @@ class RichListener(Listener):
         self._console = Console(file=file, force_terminal=True, width=width, highlight=False)
         self._tally = ProgressCounters(clock)
         self._is_over = False
-        self._says_why = says_why
+        self._shows_errors = says_why
         self._live = Live(
             get_renderable=self._render,
             console=self._console,
@@ -65,7 +65,7 @@ class RichListener(Listener):
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         self._tally.range_failed(worker, backup_range)
-        line = Text(failure_line(backup_range, kind, message if self._says_why else ""), "red")
+        line = Text(failure_line(backup_range, kind, message if self._shows_errors else ""), "red")
         self._console.print(line, soft_wrap=True)
         self._live.refresh()
 
@@ -74,7 +74,10 @@ class RichListener(Listener):
         self._live.stop()
 
     def _render(self) -> RenderableType:
-        """Return the display's current content; called from the display's own thread."""
+        """Build the progress bar, totals and per-worker lines that are drawn on the terminal.
+
+        The `rich` library calls this method from its refresh thread.
+        """
         lines: list[RenderableType] = [self._bar(), self._figures()]
         if not self._is_over:
             workers = dict(self._tally.workers)

@@ -22,9 +22,10 @@ _REWRITE = "\r\x1b[K"
 
 
 class TransferLine:
-    """The progress display of a file transfer, for a --progress mode. Stream errors are ignored.
+    """A one-line display of a file transfer's progress: files, bytes, speed and remaining time.
 
-    `clock` returns monotonic seconds.
+    `mode` is the value of --progress, and `clock` is a function like `time.monotonic`. The line is
+    written to `stream`, which defaults to stderr. Write errors are ignored.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class TransferLine:
         self._next_record = self._started_at + PERIOD_SECONDS
 
     def show(self, progress: FetchProgress) -> None:
-        """Show the progress if the next update is due."""
+        """Display the files and bytes transferred so far, unless the last update was too recent."""
         now = self._clock()
         if self._is_silent or now < self._due:
             return

@@ -183,7 +183,10 @@ def _known_through(backup: BackupSummary) -> Iterator[tuple[str, str]]:
 
 
 def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
-    """Yield a backup's properties as (label, text) pairs; `now` is in Unix seconds."""
+    """Yield the (label, text) lines that describe a backup, such as its age, mode and key range.
+
+    `now` is the current time in Unix seconds, from which the age is computed.
+    """
     backup, facts, meta = details.summary, details.summary.facts, details.meta
     if backup.remark:
         yield "remark", backup.remark
@@ -213,10 +216,10 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
     if details.tables is not None:
         yield "tables", printable(format_names(names(details.tables.listed)))
     if meta is not None and facts.kind == "incr":
-        names_of_chain = " → ".join(backup.name for backup in details.chain)
+        chain_names = " → ".join(backup.name for backup in details.chain)
         yield (
             "chain",
-            names_of_chain or "a base backup is missing, so this backup cannot be restored",
+            chain_names or "a base backup is missing, so this backup cannot be restored",
         )
     if meta is not None:
         ratio = _ratio(facts.total_bytes, facts.size)
@@ -240,17 +243,17 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
 def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
     raw_ranges = details.meta.raw_ranges if details.meta else ()
     for entry in raw_ranges[:_MAX_LISTED]:
-        yield "range", f"{shown_keys(KeyRange(entry.start_key, entry.end_key))} of {entry.cf}"
+        yield "range", f"{format_key_range(KeyRange(entry.start_key, entry.end_key))} of {entry.cf}"
     if len(raw_ranges) > _MAX_LISTED:
         yield "range", f"and {format_count(len(raw_ranges) - _MAX_LISTED)} more"
     if not raw_ranges and details.summary.facts.window is not None:
-        yield "range", shown_keys(details.summary.facts.window)
+        yield "range", format_key_range(details.summary.facts.window)
     facts = details.summary.facts
     if facts.br_tables is not None or facts.tables:
         yield "scope", redaction.text(facts.scope.describe())
 
 
-def shown_keys(keys: KeyRange) -> str:
+def format_key_range(keys: KeyRange) -> str:
     """Format a key range as "START to END", shortening long keys."""
     start = shorten_middle(describe_key(keys.start_key, "(start)"), _MAX_KEY)
     return f"{start} to {shorten_middle(describe_key(keys.end_key, '(end)'), _MAX_KEY)}"
@@ -302,13 +305,13 @@ def _print_report(page: Page, details: BackupDetails) -> None:
         page.line(f"  region {error.region_id}: {error.kind}: {with_names(error.message)}")
     _print_rest(page, len(report.errors) - _MAX_LISTED, "error")
     for lost in report.lost[:_MAX_LISTED]:
-        page.line(f"  lost {shown_keys(lost.keys)}: {with_names(lost.reason)}")
+        page.line(f"  lost {format_key_range(lost.keys)}: {with_names(lost.reason)}")
     _print_rest(page, len(report.lost) - _MAX_LISTED, "lost range")
     for skipped in report.skipped[:_MAX_LISTED]:
         page.line(f"  skipped region {skipped.region_id}: {skipped.reason}")
     _print_rest(page, len(report.skipped) - _MAX_LISTED, "skipped region")
     for gap in report.gaps[:_MAX_LISTED]:
-        page.line(f"  no region covered {shown_keys(KeyRange(gap.start_key, gap.end_key))}")
+        page.line(f"  no region covered {format_key_range(KeyRange(gap.start_key, gap.end_key))}")
     _print_rest(page, len(report.gaps) - _MAX_LISTED, "gap")
 
 

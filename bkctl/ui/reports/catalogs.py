@@ -157,7 +157,10 @@ def _remarks(node: ChainNode) -> Iterator[str]:
 
 
 def describe_problems(node: ChainNode) -> Iterator[str]:
-    """Yield notes on a backup's problems, such as being unfinished or missing its base."""
+    """Yield one line of text for each problem that the backup list shows for a backup.
+
+    Examples are that the backup is unfinished, or that the base backup it depends on is missing.
+    """
     backup = node.backup
     if backup.state is BackupState.UNFINISHED and backup.claimed_by:
         stopped = "; that run has ended" if backup.is_running is False else ""

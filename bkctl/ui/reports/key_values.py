@@ -69,7 +69,7 @@ def print_answer(page: Page, entry: Entry) -> None:
     value = answer.value or b""
     page.line(page.bold(describe_key(answer.key)))
     if entry.row is None:
-        page.line(f"  value   {shown_value(value)}")
+        page.line(f"  value   {format_value(value)}")
     else:
         page.line("  row")
         for line in row_lines(page, entry.row, "    "):
@@ -92,9 +92,10 @@ def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
 
 
 def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
-    """Yield one row of JSON values for each key-value pair that was read from a backup.
+    """Yield one row of JSON output for each key-value pair that was read from a backup.
 
-    The values are the key, value, commit timestamp, backup name, table name and decoded table row.
+    Each output row is a tuple of the key and value in hexadecimal, the commit timestamp, the
+    backup's name, the TiDB table's name and the decoded table row.
     """
     for entry in entries:
         each = entry.answer
@@ -104,20 +105,24 @@ def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
 
 
 def pair_line(page: Page, entry: Entry) -> str:
-    """Format a key and its value or row as one line, truncated to the terminal's width."""
+    """Format a key from a backup and its value as one line that fits the terminal's width.
+
+    If the value was decoded as a TiDB table row, the row's columns are shown instead of the raw
+    value.
+    """
     key, value = describe_key(entry.answer.key), entry.answer.value or b""
     if entry.row is not None:
         key = shorten_middle(key, page.width // 2)  # the columns of a clustered key are in the row
         return f"{page.bold(key)}  {row_in_line(entry.row, page.width - len(key) - 2)}"
     room = page.width - len(key) - 2
-    shown = shown_value(value)
-    if len(shown) > room:
+    text = format_value(value)
+    if len(text) > room:
         size = f"… ({len(value):,} bytes)"
-        shown = shown[: max(0, room - len(size))] + size
-    return f"{page.bold(key)}  {shown}"
+        text = text[: max(0, room - len(size))] + size
+    return f"{page.bold(key)}  {text}"
 
 
-def shown_value(value: bytes) -> str:
+def format_value(value: bytes) -> str:
     """Format a value as text if it is printable UTF-8, and otherwise in hexadecimal."""
     try:
         text = value.decode()
@@ -132,11 +137,14 @@ def row_document(row: Row) -> dict[str, object]:
 
 
 def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
-    """Yield a line per column of a row. On a terminal, long values are wrapped or truncated."""
+    """Format a decoded TiDB table row for display, yielding the name and value of each column.
+
+    Each column starts a new line. On a terminal, long values are wrapped or truncated.
+    """
     width = max(map(len, row), default=0) + _GAP
     room = max(page.width - len(indent) - width, _SHORT)
     for name, value in row.items():
-        text = _shown(value)
+        text = _format_column_value(value)
         if page.width < UNLIMITED_WIDTH and len(text) > _LONGEST:
             text = f"{text[:_LONGEST]}… ({len(value or b''):,} bytes)"
         for start in range(0, len(text), room):
@@ -148,7 +156,7 @@ def row_in_line(row: Row, room: int) -> str:
 
     Long column values are truncated first.
     """
-    cells = [(name, _in_line(_shown(value))) for name, value in row.items()]
+    cells = [(name, _in_line(_format_column_value(value))) for name, value in row.items()]
     line = " ".join(f"{name}={text}" for name, text in cells)
     if len(line) > room:
         line = " ".join(f"{name}={_cut(text, _SHORT)}" for name, text in cells)
@@ -160,7 +168,7 @@ def _document(value: bytes | None) -> object:
     return {"hex": value.hex().upper()} if value is not None and text is None else text
 
 
-def _shown(value: bytes | None) -> str:
+def _format_column_value(value: bytes | None) -> str:
     if value is None:
         return "NULL"
     text = _decode_text(value)

@@ -40,8 +40,10 @@ _WIDE = 120
 class MapProblem(Struct, frozen=True):
     """An inconsistency in a Region map, the list of Regions and their key ranges.
 
-    `kind` is `overlap`, `duplicate`, `bad key` or `gap`. The affected keys are kept as they appear
-    in the map. A gap has no Region ID.
+    kind       `overlap`, `duplicate`, `bad key` or `gap`
+    region_id  the affected Region, or None for a gap between Regions
+    keys       the affected key range, with the keys exactly as they appear in the map
+    reason     a description of the problem for the user
     """
 
     kind: str
@@ -62,9 +64,10 @@ class MapProblem(Struct, frozen=True):
 class ClusterRow(Struct, frozen=True):
     """One row of the plan for a backup of several stores: a Region and the store to read it from.
 
-    `why` says why that store's replica was selected. `lacking` describes the voters that are
-    missing for a Raft quorum. If the Region cannot be read, `refusal` holds the error kind and
-    message.
+    store_id  the store whose replica of the Region was selected, if any
+    why       the reason for selecting that replica
+    lacking   a description of the voters that are missing for a Raft quorum, or "" if none are
+    refusal   the error kind and message if the Region cannot be read, otherwise None
     """
 
     region: Region
@@ -112,9 +115,11 @@ def _plan_columns(
     chosen: dict[int, tuple[int, str]] | None,
     above: Sequence[TextColumn],
 ) -> list[TextColumn]:
-    """Build the text columns that show some of a backup plan's key ranges.
+    """Build the text table's columns for one batch of a backup plan's key ranges.
 
-    `above` holds the columns that were already printed. The new columns are at least as wide.
+    A long plan is printed in batches. `above` holds the previous batch's columns, and the new
+    columns are at least as wide. `chosen` maps each Region ID to the store that it is read from and
+    the reason for that choice, or is None to omit both.
     """
     least = {column.name: column.width for column in above}
 
@@ -166,7 +171,9 @@ def print_cluster(
         "majority of voters available"
     )
     _print_skipped(page, skipped)
-    _print_gaps(page, [KeyRangeCell(*(_shown_key(key, is_raw) for key in gap)) for gap in gaps])
+    _print_gaps(
+        page, [KeyRangeCell(*(_decode_key_for_display(key, is_raw) for key in gap)) for gap in gaps]
+    )
 
 
 def _cluster_note(page: Page, row: ClusterRow) -> str:
@@ -197,7 +204,8 @@ def _cluster_columns(
         after.append(column("why", [row.why for row in rows], is_left=True))
     keys = [
         KeyRangeCell(
-            _shown_key(row.region.start_key, is_raw), _shown_key(row.region.end_key, is_raw)
+            _decode_key_for_display(row.region.start_key, is_raw),
+            _decode_key_for_display(row.region.end_key, is_raw),
         )
         for row in rows
     ]
@@ -214,10 +222,10 @@ def print_replica_statuses(
     replica_statuses: Sequence[ReplicaStatus],
     stores: Sequence[tuple[int, bool]] | None = None,
 ) -> None:
-    """Print each replica's Raft state, with any problem on the line below it.
+    """Print a table of each Region replica's Raft state, with any problem below its row.
 
-    For several stores, `stores` holds each replica's store ID and whether it is the selected
-    replica.
+    Pass `stores` if the replicas come from several stores. It has one pair per replica: the store
+    ID, and whether this replica was selected as the one to read the Region from.
     """
     if not replica_statuses:
         return
@@ -280,7 +288,8 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
     ]
     keys = [
         KeyRangeCell(
-            _shown_key(problem.keys.start_key, is_raw), _shown_key(problem.keys.end_key, is_raw)
+            _decode_key_for_display(problem.keys.start_key, is_raw),
+            _decode_key_for_display(problem.keys.end_key, is_raw),
         )
         for problem in problems
     ]
@@ -288,7 +297,7 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
     print_columns(page, columns, [problem.reason for problem in problems])
 
 
-def _shown_key(encoded_key: bytes, is_raw: bool) -> bytes:
+def _decode_key_for_display(encoded_key: bytes, is_raw: bool) -> bytes:
     """Decode a Region boundary key for display; return it unchanged if it cannot be decoded."""
     try:
         return to_raw_key(encoded_key, is_raw)

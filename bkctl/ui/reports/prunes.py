@@ -72,12 +72,12 @@ def _document(decision: Decision, removed: Collection[str] | None) -> dict[str, 
 
 
 def _freed(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, int]:
-    gone = [d for d in plan.removals if removed is None or d.name in removed]
+    removals = [d for d in plan.removals if removed is None or d.name in removed]
     return {
-        "backups": sum(decision.kind in _BACKUPS for decision in gone),
-        "leftovers": sum(decision.kind in _RUNS for decision in gone),
-        "objects": sum(decision.objects for decision in gone),
-        "size": sum(decision.size for decision in gone),
+        "backups": sum(decision.kind in _BACKUPS for decision in removals),
+        "leftovers": sum(decision.kind in _RUNS for decision in removals),
+        "objects": sum(decision.objects for decision in removals),
+        "size": sum(decision.size for decision in removals),
     }
 
 
@@ -113,7 +113,9 @@ def print_outcome(page: Page, plan: PrunePlan, removed: Collection[str]) -> None
 
 
 def warnings(plan: PrunePlan) -> Iterator[str]:
-    """Yield a prune plan's warnings, including one for each corrupt backup that is kept."""
+    """Yield the warnings that `bkctl prune` shows, including one per corrupt
+    backup that it keeps.
+    """
     yield from plan.warnings
     yield from (decision.warning for decision in plan.decisions if decision.warning)
     for decision in plan.of(DirectoryKind.DAMAGED):

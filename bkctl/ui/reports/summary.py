@@ -8,7 +8,10 @@ from bkctl.ui.terminal.output import Page
 
 
 def print_outcome(page: Page, report: Report) -> None:
-    """Print a backup's name, whether it was finalized, and its storage URL."""
+    """Print a backup's name, its storage URL, and whether it was finalized.
+
+    A backup is finalized, and can be restored, once its backupmeta has been written.
+    """
     state = "published" if report.is_published else "nothing is published"
     if report.status != "ok":
         state = f"{report.status}, {state}"

@@ -37,8 +37,11 @@ class KeyRangeCell(Struct, frozen=True):
 class TextColumn:
     """A column of a text table, whose cells are all padded to the same width.
 
-    `lines` holds the text of each cell. `below` optionally holds a second, dimmed line for each
-    cell. `least` is the minimum width.
+    name     the column's heading
+    lines    the text of each cell
+    below    an optional second, dimmed line for each cell
+    is_left  whether the text is aligned left instead of right
+    least    the minimum width in characters
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class TextColumn:
         return self._justify(self.name, self.width)
 
     def lines(self) -> Iterable[str]:
-        """Return each row's first line, padded to the column's width."""
+        """Return the main line of text of each cell in this table column, padded to equal width."""
         justify, width = self._justify, self.width
         return [justify(line, width) for line in self._lines]
 
@@ -77,7 +80,10 @@ class TextColumn:
 def print_columns(
     page: Page, columns: list[TextColumn], notes: Sequence[str] = (), *, has_head: bool = True
 ) -> None:
-    """Print a table with each row's note below it, and with a header if `has_head` is true."""
+    """Print a text table, with the column headings if `has_head` is true.
+
+    `notes` holds an optional remark for each row, which is printed on its own line below the row.
+    """
     wide = sum(column.width + len(_SPACE) for column in columns) - len(_SPACE)
     space = _SPACE if wide <= page.width else " "
     if has_head:
@@ -86,8 +92,8 @@ def print_columns(
     lines_below = zip(*(column.lines_below() for column in columns), strict=True)
     for line, below, note in zip_longest(lines, lines_below, notes, fillvalue=""):
         page.line(space.join(line).rstrip())
-        if shown := space.join(below).rstrip():
-            page.line(page.dim(shown))
+        if second_line := space.join(below).rstrip():
+            page.line(page.dim(second_line))
         if note:
             page.line(f"{_SPACE}{note}")
 
@@ -105,7 +111,10 @@ def key_width(page: Page, others: Sequence[TextColumn]) -> int:
 def key_columns(
     keys: Sequence[KeyRangeCell], width: int, least: Mapping[str, int] = _NO_WIDTHS
 ) -> list[TextColumn]:
-    """Return two columns with the start and end key of each range, each at most `width` wide."""
+    """Build the "start key" and "end key" columns of a text table that lists key ranges.
+
+    Keys are shortened to `width` characters. `least` maps a column's name to its minimum width.
+    """
     # Most keys occur twice, as the end of one range and the start of the next.
     known: dict[bytes, tuple[str, str]] = {}
     starts, ends = [entry.start_key for entry in keys], [entry.end_key for entry in keys]

@@ -28,7 +28,7 @@ _MARKS = {b"_r": "r", b"_i": "i"}
 # The suffix of the end key of a table's files; see `bkctl.tidb.tablecodec`.
 _END_SUFFIX = b"\xff" * 9
 _ELLIPSIS = "…"
-_HEX_OF_TABLES = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")
+_HEX_TABLE_KEY = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")
 
 
 def describe_key(raw_key: bytes, when_empty: str = "") -> str:
@@ -52,7 +52,7 @@ def with_names(text: str) -> str:
 
     if redaction.is_on() or not naming.is_known():
         return text
-    return _HEX_OF_TABLES.sub(named, text)
+    return _HEX_TABLE_KEY.sub(named, text)
 
 
 def escape_key(raw_key: bytes) -> str:

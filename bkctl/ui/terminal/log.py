@@ -110,6 +110,7 @@ def detail(event: str, message: str, level: str = "info", /, **fields: object) -
     """Log an event only when the log format is JSON.
 
     Use this for events that the text format already shows as progress or as a result on stdout.
+    `event` is a stable name to search for, and `fields` are added to the JSON object.
     """
     if is_json():
         _emit(level, event, message, fields)

@@ -141,19 +141,19 @@ class Page(Struct, frozen=True):
     def line(self, text: str) -> None:
         """Print one line, redacted and escaped, leaving any wrapping to the terminal."""
         if not self._styled:
-            self._write(_shown(text))
+            self._write(_redact_and_escape(text))
             return
-        shown, unused = [], []
+        segments, unused = [], []
         for piece in self._styled:
             before, found, after = text.partition(piece)
             if found:
-                shown += [_shown(before), piece]
+                segments += [_redact_and_escape(before), piece]
                 text = after
             else:
                 unused.append(piece)
         self._styled[:] = unused[-_MAX_UNUSED:]
-        shown.append(_shown(text))
-        self._write("".join(shown))
+        segments.append(_redact_and_escape(text))
+        self._write("".join(segments))
 
     @staticmethod
     def _write(line: str) -> None:
@@ -162,20 +162,29 @@ class Page(Struct, frozen=True):
             sys.stdout.write(line)
 
     def bold(self, text: str) -> str:
-        """Return the text styled as bold, to be printed by one of the next calls to `line`."""
+        """Return `text` wrapped in the terminal's codes for bold, or unchanged if styles are off.
+
+        Print the returned string soon with this object's `line` method, which escapes all terminal
+        codes except those that were recently created here.
+        """
         return self._style("\x1b[1m", text)
 
     def dim(self, text: str) -> str:
-        """Return the text styled as dim, to be printed by one of the next calls to `line`."""
+        """Return `text` wrapped in the terminal's codes for dim text, or unchanged if styles are
+        off.
+
+        Print the returned string soon with this object's `line` method, which escapes all terminal
+        codes except those that were recently created here.
+        """
         return self._style("\x1b[2m", text)
 
     def _style(self, begin: str, text: str) -> str:
         if not self.is_styled:
             return text
-        piece = f"{begin}{_shown(text)}\x1b[0m"
+        piece = f"{begin}{_redact_and_escape(text)}\x1b[0m"
         self._styled.append(piece)
         return piece
 
 
-def _shown(text: str) -> str:
+def _redact_and_escape(text: str) -> str:
     return printable(redaction.text(text))

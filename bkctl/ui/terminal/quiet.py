@@ -33,7 +33,7 @@ def begin(*, answers_too: bool) -> None:
 
 
 def is_on() -> bool:
-    """Return whether output is being buffered."""
+    """Return whether --quiet is currently holding back the command's output."""
     return _Held.lines is not None
 
 
@@ -50,7 +50,10 @@ def hold(text: str, *, is_answer: bool = False) -> bool:
 
 
 def end(*, went_well: bool) -> None:
-    """Stop buffering, and print the buffered output unless the command succeeded."""
+    """Stop holding back output for --quiet when the command ends.
+
+    The buffered output is discarded if the command succeeded (`went_well`), and printed otherwise.
+    """
     held, _Held.lines = _Held.lines or (), None
     if went_well:
         return

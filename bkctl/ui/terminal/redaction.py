@@ -46,18 +46,18 @@ _USER_DATA = (
 
 
 class _Current:
-    """The redaction setting of this process."""
+    """The process-wide setting of --redact, which hides keys and table names in output."""
 
     is_on = False
 
 
 def use(wanted: bool) -> None:
-    """Turn redaction on or off for all later output."""
+    """Turn --redact on or off; when it is on, all later output hides keys and table names."""
     _Current.is_on = wanted
 
 
 def is_on() -> bool:
-    """Return whether redaction is on."""
+    """Return whether --redact is on, so that output must hide keys and table names."""
     return _Current.is_on
 
 

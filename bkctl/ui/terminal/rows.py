@@ -17,7 +17,7 @@ _LEFT = ("backup", "state", "kind", "br", "cf", "keys from", "keys to", "file", 
 
 
 class Row(Struct, frozen=True):
-    """A table row; `below` holds the dim, indented lines that are printed under it."""
+    """One row of a text table: its cells, and any remarks (`below`) to print dimmed under it."""
 
     cells: tuple[str, ...]
     below: tuple[str, ...] = ()
@@ -28,7 +28,7 @@ class Row(Struct, frozen=True):
 
 
 def print_rows(page: Page, header: tuple[str, ...], rows: Sequence[Row]) -> None:
-    """Print rows below their header, in columns as wide as they need."""
+    """Print a text table with the column headings `header`; each column fits its widest cell."""
     widths = [
         max(map(len, column)) for column in zip(header, *(row.cells for row in rows), strict=True)
     ]

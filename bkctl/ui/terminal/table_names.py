@@ -20,7 +20,7 @@ def use(names: TableNames | None) -> None:
 
 
 def is_known() -> bool:
-    """Return whether table names have been loaded."""
+    """Return whether TiDB table names have been loaded, so that keys can be shown with them."""
     return _known is not None
 
 

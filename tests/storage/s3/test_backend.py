@@ -15,7 +15,7 @@ from bkctl.storage.base import TEMPORARY_PREFIX, AlreadyExistsError, TransientEr
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.backend import S3Storage, open_bucket
-from bkctl.storage.s3.checks import encoded_crc32c, upload_matches_checksum, whole_crc32c
+from bkctl.storage.s3.checks import encoded_crc32c, object_crc32c, upload_matches_checksum
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.servers import (
@@ -289,14 +289,14 @@ def test_checksums_are_believed_only_where_they_tell_of_the_whole() -> None:
     crc = encoded_crc32c(b"123456789")
     assert crc == "4waSgw=="
     one = {"ETag": '"x"', "ChecksumCRC32C": crc}
-    assert whole_crc32c(one) == 0xE3069283
-    assert whole_crc32c({**one, "ETag": '"x-2"'}) is None
-    assert whole_crc32c({**one, "ETag": '"x-2"', "ChecksumType": "FULL_OBJECT"}) == 0xE3069283
-    assert whole_crc32c({**one, "ChecksumCRC32C": crc + "-2"}) is None
-    assert whole_crc32c({"ETag": '"x"'}) is None
+    assert object_crc32c(one) == 0xE3069283
+    assert object_crc32c({**one, "ETag": '"x-2"'}) is None
+    assert object_crc32c({**one, "ETag": '"x-2"', "ChecksumType": "FULL_OBJECT"}) == 0xE3069283
+    assert object_crc32c({**one, "ChecksumCRC32C": crc + "-2"}) is None
+    assert object_crc32c({"ETag": '"x"'}) is None
     ours = {"Metadata": {"bkctl-crc32c": crc}}
-    assert whole_crc32c({"ETag": '"x-2"', "ChecksumCRC32C": "AAAAAA==", **ours}) == 0xE3069283
-    assert whole_crc32c({"ETag": '"x"', "Metadata": {"bkctl-crc32c": "none"}}) is None
+    assert object_crc32c({"ETag": '"x-2"', "ChecksumCRC32C": "AAAAAA==", **ours}) == 0xE3069283
+    assert object_crc32c({"ETag": '"x"', "Metadata": {"bkctl-crc32c": "none"}}) is None
     assert upload_matches_checksum(b"123456789", crc, one)
     assert not upload_matches_checksum(b"123456789", crc, {**one, "ChecksumCRC32C": "AAAAAA=="})
     plain = {"ETag": '"25f9e794323b453885f5181f1b624d0b"'}
