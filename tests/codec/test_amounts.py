@@ -1,4 +1,4 @@
-"""Spans of time and sizes, as people type them."""
+"""Test the parsing of durations and sizes that users write."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from bkctl.errors import UsageError
         ("0s", 0),
     ],
 )
-def test_a_span_of_time(text, seconds):
+def test_durations_are_parsed(text, seconds):
     assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "90", "10M", "30m1h", "1h1h", "-1h", "1y", "h", "1h30", "1e3s"]
 )
-def test_what_is_no_span_is_told_how_to_write_one(text):
+def test_an_invalid_duration_is_refused_with_examples(text):
     with pytest.raises(UsageError, match="is not a valid duration; write 30d, 36h, 90m or 1h30m"):
         parse_duration(text)
 
@@ -49,5 +49,5 @@ def test_what_is_no_span_is_told_how_to_write_one(text):
         ("64k", 64 << 10),
     ],
 )
-def test_a_size(text, size):
+def test_sizes_with_units_are_parsed(text, size):
     assert parse_size(text) == size

@@ -1,4 +1,4 @@
-"""AES in counter mode: the published vectors, and reading from anywhere."""
+"""Test AES in counter mode against published vectors, and decryption from any offset."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ def test_published_vectors(method: str) -> None:
 
 
 @pytest.mark.parametrize("iv", [b"\xff" * IV_SIZE, bytes(IV_SIZE), COUNTER])
-def test_a_file_can_be_read_from_anywhere(iv: bytes) -> None:
+def test_a_file_can_be_decrypted_from_any_offset(iv: bytes) -> None:
     cipher, plain = Cipher("aes256-ctr", bytes(32)), os.urandom(5000)
     stored = cipher.at(iv, 0).update(plain)
     for offset in [0, 1, 15, 16, 17, 4999, *random.sample(range(5000), 20)]:
         assert cipher.at(iv, offset).update(stored[offset:]) == plain[offset:]
 
 
-def test_a_key_is_shown_nowhere() -> None:
+def test_a_key_is_never_displayed() -> None:
     cipher = Cipher("aes128-ctr", b"0123456789abcdef")
     assert "0123" not in repr(cipher)
     assert cipher.check_value != Cipher("aes128-ctr", bytes(16)).check_value
     assert len(cipher.check_value) == 16
 
 
-def test_options_make_a_cipher(tmp_path: Path) -> None:
+def test_a_cipher_is_built_from_the_options(tmp_path: Path) -> None:
     key_file = tmp_path / "key"
     key_file.write_text("00" * 16 + "\n")
     assert make_cipher(None, None, None) is None
@@ -93,13 +93,13 @@ def test_bad_keys_are_refused_and_not_shown(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_key_file_as_windows_saves_it(tmp_path: Path, encoding: str) -> None:
+def test_a_key_file_saved_on_windows_is_accepted(tmp_path: Path, encoding: str) -> None:
     key_file = tmp_path / "key"
     key_file.write_bytes(("00" * 16 + "\r\n").encode(encoding))
     key_file.chmod(0o600)
     assert make_cipher("aes128-ctr", None, key_file) == make_cipher("aes128-ctr", "00" * 16, None)
 
 
-def test_a_key_file_that_is_not_there(tmp_path: Path) -> None:
+def test_a_missing_key_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be read"):
         make_cipher("aes128-ctr", None, tmp_path / "none")

@@ -1,4 +1,4 @@
-"""What a struct's fields take from JSON, and what they refuse."""
+"""Test which JSON values a struct's fields accept and which they reject."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Thing(Struct, frozen=True, omit_defaults=True):
         ),
     ],
 )
-def test_what_is_written_is_read_back(thing: Thing, text: bytes) -> None:
+def test_an_encoded_struct_decodes_unchanged(thing: Thing, text: bytes) -> None:
     assert encode(thing) == text
     assert decode(text, Thing) == thing
     assert type(decode(text, Thing).key) is bytes
@@ -44,7 +44,7 @@ def test_what_is_written_is_read_back(thing: Thing, text: bytes) -> None:
     ],
     ids=str,
 )
-def test_what_is_not_as_the_fields_say_is_refused(changed: dict[str, Any]) -> None:
+def test_values_that_do_not_match_the_field_types_are_refused(changed: dict[str, Any]) -> None:
     whole = {"key": "7a", "size": 1, "newer": "fields are passed over"}
     assert convert(whole, Thing) == Thing(b"z", 1)
     with pytest.raises(ValueError, match=next(iter(changed))):
@@ -52,6 +52,6 @@ def test_what_is_not_as_the_fields_say_is_refused(changed: dict[str, Any]) -> No
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b"null", b"[" * 90_000, b"\xff", b"[1,2,3,4]"])
-def test_what_is_no_such_object_is_refused(text: bytes) -> None:
+def test_a_document_that_is_not_the_expected_object_is_refused(text: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         decode(text, Thing, 3)

@@ -1,4 +1,4 @@
-"""JSON that anyone may have written: read as `json` reads it, and never more than it may be."""
+"""Test that untrusted JSON is parsed as the `json` module parses it, within the size limits."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def members(data: bytes, list_bytes: int = 1 << 20, piece: int = 1 << 20) -> dic
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.dictionaries(st.text(max_size=9), VALUES), st.sampled_from([None, 2]), st.integers(1, 9))
-def test_an_object_is_what_json_reads(
+def test_objects_are_parsed_as_by_the_json_module(
     document: dict[str, Any], indent: int | None, piece: int
 ) -> None:
     for ascii_only in (True, False):
@@ -53,13 +53,13 @@ def test_an_object_is_what_json_reads(
         '{"a":{"b":1,}}', '{"a":[{"b"]}', '{"a":tru}', '{"a":]', '{"a":[{]}]}',
     ],
 )  # fmt: skip
-def test_what_is_no_object_is_refused(text: str) -> None:
+def test_a_document_that_is_not_an_object_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         members(text.encode())
 
 
 @given(st.binary(max_size=40))
-def test_bytes_are_taken_or_refused_as_json_does(data: bytes) -> None:
+def test_bytes_are_accepted_or_refused_as_by_the_json_module(data: bytes) -> None:
     data = b'{"a":' + data + b"}"
     try:
         expected = json.loads(data)
@@ -71,7 +71,7 @@ def test_bytes_are_taken_or_refused_as_json_does(data: bytes) -> None:
         assert set(expected) == set(members(data))
 
 
-def test_long_lists_are_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_lists_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bkctl.codec.json_text.MAX_ENTRIES", 100)
     data = b'{"long": [%s, 7], "short": [1, 2, 3], "n": 1}' % b", ".join([b"{}"] * 500)
     assert members(data, 100) == {"long": [], "short": [1, 2, 3], "n": 1}
@@ -92,12 +92,12 @@ def test_long_lists_are_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=["lists", "objects", "digits", "open text", "text", "values", "members"],
 )
-def test_what_is_too_deep_or_too_long_is_refused(text: str) -> None:
+def test_too_deep_or_too_long_values_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         members(text.encode())
 
 
-def test_a_document_has_as_many_values_as_it_may() -> None:
+def test_the_number_of_values_is_limited() -> None:
     assert loads(b"[1, 2, 3]", 3) == [1, 2, 3]
     with pytest.raises(ValueError, match="4 values, more than the limit of 3"):
         loads(b"[1, 2, 3, 4]", 3)

@@ -1,4 +1,4 @@
-"""How a log begins, told from bytes that are none."""
+"""Test that the first record of a RocksDB log file is distinguished from other bytes."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def log(tmp_path: Path) -> bytes:
     return content
 
 
-def test_rocksdbs_own_logs_begin_with_a_whole_record(log: bytes, tmp_path: Path) -> None:
+def test_logs_written_by_rocksdb_start_with_a_valid_record(log: bytes, tmp_path: Path) -> None:
     assert beginning(log) is Beginning.WHOLE
     manifest = manifest_of(make_store(tmp_path / "other"))
     assert beginning(manifest.read_bytes()) is Beginning.WHOLE
 
 
-def test_a_first_record_may_be_cut_anywhere(log: bytes) -> None:
+def test_a_first_record_may_be_truncated_anywhere(log: bytes) -> None:
     length = 7 + int.from_bytes(log[4:6], "little")
     assert beginning(b"") is Beginning.EMPTY
     assert beginning(bytes(5000)) is Beginning.EMPTY
@@ -45,7 +45,7 @@ def test_a_first_record_may_be_cut_anywhere(log: bytes) -> None:
     assert beginning(log[:length]) is Beginning.WHOLE
 
 
-def test_every_kind_of_first_record_is_known() -> None:
+def test_every_type_of_first_record_is_recognized() -> None:
     for kind in (1, 2, 9, 10):
         assert beginning(record(kind, bytes(20)) + b"more") is Beginning.WHOLE
     for kind in (5, 6, 11):
@@ -54,7 +54,7 @@ def test_every_kind_of_first_record_is_known() -> None:
         assert beginning(record(kind, bytes(20))) is Beginning.DAMAGED
 
 
-def test_a_flipped_byte_is_damage_but_where_the_record_may_seem_cut(log: bytes) -> None:
+def test_a_flipped_byte_is_corruption_unless_the_record_looks_truncated(log: bytes) -> None:
     length = 7 + int.from_bytes(log[4:6], "little")
     rng = random.Random(2)
     for position in range(length):
@@ -64,7 +64,7 @@ def test_a_flipped_byte_is_damage_but_where_the_record_may_seem_cut(log: bytes) 
         assert found is Beginning.DAMAGED or (found is Beginning.CUT and position in (4, 5))
 
 
-def test_bytes_that_are_no_log_are_hardly_ever_taken_for_one() -> None:
+def test_random_bytes_are_rarely_mistaken_for_a_log() -> None:
     rng = random.Random(3)
     taken = [beginning(rng.randbytes(9000)) for _ in range(3000)]
     assert Beginning.WHOLE not in taken

@@ -16,7 +16,7 @@ VECTORS = [
 
 
 @pytest.mark.parametrize(("raw", "encoded"), VECTORS)
-def test_published_vectors_hold_both_ways(raw: str, encoded: str) -> None:
+def test_published_vectors_encode_and_decode(raw: str, encoded: str) -> None:
     assert encode(bytes.fromhex(raw)).hex().upper() == encoded
     assert decode(bytes.fromhex(encoded)).hex() == raw
 
@@ -27,7 +27,7 @@ def test_decode_undoes_encode(raw_key: bytes) -> None:
 
 
 @given(st.binary(max_size=20), st.binary(max_size=20), st.binary(max_size=9))
-def test_order_is_kept_whatever_follows(one: bytes, other: bytes, suffix: bytes) -> None:
+def test_sort_order_is_preserved_with_any_suffix(one: bytes, other: bytes, suffix: bytes) -> None:
     if one < other:
         assert encode(one) + suffix < encode(other)
 
@@ -47,13 +47,13 @@ def test_order_is_kept_whatever_follows(one: bytes, other: bytes, suffix: bytes)
         ("0102030000000000FA0102030000000000FA", "bytes after the last group"),
     ],
 )
-def test_what_is_not_one_whole_encoding_is_refused(encoded: str, reason: str) -> None:
+def test_anything_but_one_complete_encoded_key_is_refused(encoded: str, reason: str) -> None:
     with pytest.raises(CorruptionError, match=reason):
         decode(bytes.fromhex(encoded))
 
 
 @given(st.binary(max_size=40))
-def test_whatever_decodes_is_the_only_encoding_of_its_key(encoded_key: bytes) -> None:
+def test_each_key_has_only_one_valid_encoding(encoded_key: bytes) -> None:
     try:
         raw_key = decode(encoded_key)
     except CorruptionError:

@@ -11,6 +11,6 @@ def test_text_is_the_same_however_it_was_saved(encoding, end):
     assert decode_text(f"a = 'é'{end}b = 1{end}".encode(encoding)) == "a = 'é'\nb = 1\n"
 
 
-def test_another_encoding_is_told():
+def test_an_unsupported_encoding_raises_an_error():
     with pytest.raises(UnicodeDecodeError):
         decode_text("é".encode("latin-1"))

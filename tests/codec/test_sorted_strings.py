@@ -1,4 +1,4 @@
-"""Sorted columns of byte strings are searched and ordered as lists of them are."""
+"""Test that searching and sorting batches of byte strings matches Python lists of bytes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ heads = st.sampled_from([b"", b"p", b"pre\0"])
 
 @settings(max_examples=rounds(100, soak=3000))
 @given(heads, lists, heads, lists)
-def test_places_are_those_of_bisection(head, there, other_head, sought):
+def test_search_positions_match_bisect(head, there, other_head, sought):
     there = sorted(head + each for each in there)
     sought = sorted(other_head + each for each in sought)
     at, is_there = search(ByteStrings.of(there), ByteStrings.of(sought))
@@ -31,21 +31,21 @@ def test_places_are_those_of_bisection(head, there, other_head, sought):
 
 @settings(max_examples=rounds(100, soak=3000))
 @given(lists, lists)
-def test_nothing_else_is_found_among_strings_in_no_order(there, sought):
+def test_searching_unsorted_strings_finds_no_false_matches(there, sought):
     at, is_there = search(ByteStrings.of(there), ByteStrings.of(sought))
     assert all(there[at[i]] == sought[i] for i in is_there.nonzero()[0])
 
 
 @settings(max_examples=rounds(100, soak=3000))
 @given(heads, lists)
-def test_rows_are_ordered_and_equal_ones_stay_in_theirs(head, some):
+def test_rows_are_sorted_stably(head, some):
     rows = ByteStrings.of([head + each for each in some]).padded()
     assert stable_order(rows).tolist() == sorted(range(len(rows)), key=lambda i: bytes(rows[i]))
 
 
 @settings(max_examples=rounds(100, soak=3000))
 @given(lists, st.integers(0, 2))
-def test_what_neighbours_share_tells_how_they_compare(some, cut):
+def test_common_prefix_lengths_determine_how_neighbours_compare(some, cut):
     column = ByteStrings.of([each + b"\xff\0"[:cut] for each in some])
     column.common = common_with_previous(column, column.padded())
     assert column.common[1:].tolist() == [prefix(*each) for each in pairwise(column.tolist())]

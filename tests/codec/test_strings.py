@@ -1,4 +1,4 @@
-"""Columns of byte strings do what lists of them do."""
+"""Test that batches of byte strings behave like Python lists of bytes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def column_of(strings: list[bytes], *, strided: bool) -> ByteStrings:
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(lists, st.booleans(), st.data())
-def test_strings_come_back_as_they_were(
+def test_strings_round_trip_unchanged(
     strings: list[bytes], strided: bool, data: st.DataObject
 ) -> None:
     column = column_of(strings, strided=strided)
@@ -56,7 +56,7 @@ def test_strings_come_back_as_they_were(
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(lists, st.booleans(), st.data())
-def test_compact_strings_are_the_same_and_keep_no_others(
+def test_compacting_preserves_the_strings_and_drops_unused_bytes(
     strings: list[bytes], strided: bool, data: st.DataObject
 ) -> None:
     apart = [b for string in strings for b in (string, b"-" * data.draw(st.sampled_from([0, 99])))]
@@ -90,7 +90,7 @@ def test_neighbours_compare_as_bytes_do(strings: list[bytes], strided: bool) -> 
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.lists(st.binary(min_size=4, max_size=9), max_size=9), st.booleans())
-def test_heads_and_tails(strings: list[bytes], strided: bool) -> None:
+def test_prefixes_and_suffixes_match_bytes_slicing(strings: list[bytes], strided: bool) -> None:
     column = column_of(strings, strided=strided)
     inner = [string[1:-3] for string in strings]
     assert column.trimmed(1, 3).tolist() == inner
@@ -101,7 +101,9 @@ def test_heads_and_tails(strings: list[bytes], strided: bool) -> None:
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.lists(lists.filter(len), min_size=1, max_size=4), st.data())
-def test_joined_pieces_hold_each_buffer_once(parts: list[list[bytes]], data: st.DataObject) -> None:
+def test_joining_batches_copies_each_buffer_once(
+    parts: list[list[bytes]], data: st.DataObject
+) -> None:
     pieces: list[ByteStrings] = []
     expected: list[bytes] = []
     for part in parts:
@@ -126,7 +128,7 @@ def test_nothing_is_read_past_the_end() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 128, 129, 192, 193, 1000])
-def test_rows_are_folded_without_what_lies_between_them(count):
+def test_folding_rows_ignores_the_bytes_between_them(count):
     rows = np.random.default_rng(count).integers(0, 256, (count, 11), np.uint8)[:, 3:10]
     expected = functools.reduce(operator.xor, rows)
     assert folded(np.bitwise_xor, rows).tolist() == expected.tolist()
@@ -134,7 +136,7 @@ def test_rows_are_folded_without_what_lies_between_them(count):
 
 @pytest.mark.parametrize("most", [1, 3, 40, 300, 2000])
 @pytest.mark.parametrize("count", [5, 3000])
-def test_strings_are_put_to_their_places_and_nowhere_else(most, count):
+def test_put_writes_only_to_the_destination_ranges(most, count):
     random = Random(most)
     strings = [random.randbytes(random.randint(0, most)) for _ in range(count)]
     column = ByteStrings.of(strings)

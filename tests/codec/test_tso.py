@@ -21,7 +21,7 @@ def test_a_tso_holds_milliseconds_and_a_counter(physical_ms: int, logical: int) 
 
 
 @pytest.mark.parametrize(("physical_ms", "logical"), [(-1, 0), (1 << 46, 0), (0, -1), (0, 1 << 18)])
-def test_parts_that_do_not_fit_are_refused(physical_ms: int, logical: int) -> None:
+def test_out_of_range_tso_parts_are_refused(physical_ms: int, logical: int) -> None:
     with pytest.raises(UsageError):
         compose(physical_ms, logical)
 
@@ -34,7 +34,7 @@ def test_a_tso_is_shown_as_utc_time() -> None:
 
 
 @given(st.integers(0, MAX_TSO))
-def test_every_tso_has_a_text_whose_time_reads_back(ts: int) -> None:
+def test_the_formatted_time_of_every_tso_parses_back(ts: int) -> None:
     time_text = format_ts(ts).split(",")[0]
     assert parse_timestamp(time_text) == ts - tso.logical(ts)
 
@@ -86,7 +86,7 @@ def test_a_time_means_its_millisecond_with_logical_zero(text: str, physical_ms: 
     assert parse_timestamp(text, now_ms=NOW_MS) == physical_ms << 18
 
 
-def test_now_is_the_clock() -> None:
+def test_now_means_the_current_time() -> None:
     before = time.time_ns() // 1_000_000
     ts = parse_timestamp("now")
     assert before <= tso.physical_ms(ts) <= time.time_ns() // 1_000_000
@@ -137,7 +137,7 @@ def test_a_time_without_zone_is_refused_with_advice(text: str) -> None:
         "9999-12-31T23:59:59-23:59",
     ],
 )
-def test_anything_else_is_one_line_of_usage_error(text: str) -> None:
+def test_other_text_is_a_one_line_usage_error(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_timestamp(text, now_ms=NOW_MS)
     assert str(caught.value).isprintable()
@@ -145,7 +145,7 @@ def test_anything_else_is_one_line_of_usage_error(text: str) -> None:
 
 
 @given(st.text())
-def test_no_text_gives_anything_but_a_tso_or_a_usage_error(text: str) -> None:
+def test_any_text_yields_a_tso_or_a_usage_error(text: str) -> None:
     with contextlib.suppress(UsageError):
         assert 0 <= parse_timestamp(text, now_ms=NOW_MS) <= MAX_TSO
 

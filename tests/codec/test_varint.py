@@ -48,7 +48,7 @@ def test_zigzag_round_trip(number: int) -> None:
 
 
 @pytest.mark.parametrize("encoded", ["", "80", "ffff", "ffffffffffffffffff"])
-def test_a_cut_varint_is_refused(encoded: str) -> None:
+def test_a_truncated_varint_is_refused(encoded: str) -> None:
     with pytest.raises(CorruptionError, match="truncated"):
         decode_uvarint(bytes.fromhex(encoded), 0)
 

@@ -1,4 +1,4 @@
-"""The kinds of cloud that tests run against, each as a server that is started when first needed."""
+"""Provide a test server for each cloud service, which is started when it is first needed."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What the real service does with resumable uploads and fake-gcs-server does not.
+"""Emulate the resumable upload behaviour of GCS that fake-gcs-server does not implement.
 
-It keeps count of the bytes each session has, answers `Content-Range: bytes */N` with that count (or
-with the finished object), checks X-Goog-Hash and the session's ifGenerationMatch before the object
-is made.
+GCS counts the bytes of each session, and answers `Content-Range: bytes */N` with that count (or
+with the finished object). It checks X-Goog-Hash and the session's ifGenerationMatch before it
+creates the object.
 """
 
 from __future__ import annotations

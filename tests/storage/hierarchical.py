@@ -1,6 +1,7 @@
-"""Services whose folders are there by themselves, made of emulators and a proxy before them.
+"""Emulate services with a hierarchical namespace, using a proxy in front of an emulator.
 
-An object's folders are made with it and stay when it goes. Only an empty one can be removed.
+Directories are created with an object and remain after it is deleted. Only an empty directory can
+be removed.
 
 Sources: Cloud Storage's documentation, "Folders" of the JSON API; Azure's, "Path - Delete" and
 "Known issues with Azure Data Lake Storage".

@@ -1,8 +1,8 @@
-"""Object stores that keep objects from being deleted, as the real services do.
+"""Emulate object stores that protect objects from deletion, as the real services do.
 
-moto does so itself. fake-gcs-server only takes note of an object's retention and Azurite knows no
-immutability, so proxies before them do the rest: they say what the bucket can do, tell until when
-an object is kept, and refuse to delete or replace it before.
+moto does this itself. fake-gcs-server only records an object's retention, and Azurite does not
+support immutability, so proxies in front of them do the rest. They report the bucket's capabilities
+and each object's retention time, and refuse to delete or replace an object before that time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Services that speak S3's protocol and lack some of it, made of moto and a proxy before it."""
+"""Emulate S3-compatible services that omit some features, using a proxy in front of moto."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asking a storage for things that its service refuses: what the error must be like."""
+"""Check the form of the error that a storage raises when its service refuses a request."""
 
 from __future__ import annotations
 

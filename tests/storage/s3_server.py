@@ -1,8 +1,8 @@
-"""moto's server, whose writes with a condition are one step each, as they are at S3.
+"""Run moto's server with atomic conditional writes, as in S3.
 
     python s3_server.py PORT
 
-moto looks at the condition first and writes then: of two that come at once, both could succeed.
+moto checks the condition and writes in separate steps, so two concurrent writes could both succeed.
 """
 
 from __future__ import annotations

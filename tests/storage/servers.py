@@ -1,7 +1,7 @@
-"""Real object stores on loopback, and a proxy that breaks what passes through it.
+"""Run object store servers on loopback, and a proxy that injects faults into their traffic.
 
-`gcs_server` runs fake-gcs-server, `s3_server` runs moto; both are processes of their own on free
-ports. `FaultProxy` forwards to one of them and injects faults by plan, counting each.
+`gcs_server` runs fake-gcs-server and `s3_server` runs moto, each as a separate process on a free
+port. `FaultProxy` forwards to one of them, injects the planned faults and counts them.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from bkctl.storage.base import MAX_NAME_BYTES, check_name, folder_parts, map_con
 @pytest.mark.parametrize(
     "name", ["a", "a/b", "20261123T101500.000Z-full/backupmeta", ".x", "ä/ö", "a b", "n" * 1024]
 )
-def test_plain_relative_names_pass(name: str) -> None:
+def test_ordinary_relative_names_are_accepted(name: str) -> None:
     check_name(name)
 
 
@@ -46,7 +46,7 @@ def test_plain_relative_names_pass(name: str) -> None:
         "a/.bkctl-staging/b",
     ],
 )
-def test_names_that_could_lead_elsewhere_are_refused_on_one_line(name: str) -> None:
+def test_unsafe_names_are_refused_with_a_one_line_error(name: str) -> None:
     with pytest.raises(StorageError) as e:
         check_name(name)
     assert str(e.value).isprintable()
@@ -67,19 +67,19 @@ def test_a_name_is_refused_or_stays_below_its_root(name: str) -> None:
     assert name.isprintable()
 
 
-def test_a_folder_may_be_given_with_or_without_its_slash() -> None:
+def test_a_directory_may_have_a_trailing_slash() -> None:
     assert folder_parts("") == folder_parts("/") == ()
     assert folder_parts("a/b") == folder_parts("a/b/") == ("a", "b")
     with pytest.raises(StorageError):
         folder_parts("a/../..")
 
 
-def test_calls_side_by_side_answer_in_order() -> None:
+def test_concurrent_calls_return_results_in_order() -> None:
     assert map_concurrently(str, range(100)) == [str(number) for number in range(100)]
     assert map_concurrently(str, ()) == []
 
 
-def test_once_one_call_failed_those_that_wait_are_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_calls_are_cancelled_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     told = threading.Event()
     shutdown = ThreadPoolExecutor.shutdown
 
@@ -102,7 +102,7 @@ def test_once_one_call_failed_those_that_wait_are_not_made(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("seconds_of_work", "in_this_thread"), [(1, 20), (0, 1)])
-def test_reads_go_to_threads_once_they_wait(seconds_of_work, in_this_thread, monkeypatch):
+def test_reads_switch_to_threads_when_they_block(seconds_of_work, in_this_thread, monkeypatch):
     passed, worked = itertools.count(), itertools.count(0, seconds_of_work)
     clocks = SimpleNamespace(monotonic=passed.__next__, thread_time=worked.__next__)
     monkeypatch.setattr(base, "time", clocks)

@@ -1,4 +1,4 @@
-"""The contract of Storage, held to by every implementation of it alike."""
+"""Test that every implementation of Storage meets the same contract."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def file_of(tmp_path: Path, content: bytes) -> Path:
     return path
 
 
-def test_what_is_written_is_read_back_and_replaced(storage: Storage) -> None:
+def test_an_object_can_be_written_read_and_replaced(storage: Storage) -> None:
     for content in (b"one", b"second", b""):
         storage.write("a/b", content)
         assert storage.read("a/b") == content
@@ -70,7 +70,7 @@ def test_what_is_written_is_read_back_and_replaced(storage: Storage) -> None:
     assert names(storage) == ["a/b"]
 
 
-def test_what_is_not_there_is_told_so(storage: Storage) -> None:
+def test_a_missing_object_is_reported_as_missing(storage: Storage) -> None:
     assert storage.stat("none") is None
     for read in (storage.read, storage.open):
         with pytest.raises(NotFoundError, match="none: no such object"):
@@ -81,7 +81,7 @@ def test_what_is_not_there_is_told_so(storage: Storage) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 99, 100, 101, 5000])
-def test_what_is_opened_at_its_end_reads_as_ever(storage: Storage, size: int) -> None:
+def test_an_object_opened_with_a_prefetched_end_reads_normally(storage: Storage, size: int) -> None:
     content = os.urandom(size)
     storage.write("a/b", content)
     with storage.open_end("a/b", 100) as reader:
@@ -102,7 +102,7 @@ def test_create_refuses_a_name_that_is_taken_and_keeps_its_content(storage: Stor
     assert storage.read("a/lock") == b"first"
 
 
-def test_of_many_threads_that_create_exactly_one_wins(storage: Storage) -> None:
+def test_exactly_one_thread_wins_a_concurrent_create(storage: Storage) -> None:
     barrier = threading.Barrier(6)
     won: list[bytes] = []
 
@@ -123,7 +123,7 @@ def test_of_many_threads_that_create_exactly_one_wins(storage: Storage) -> None:
     assert storage.read("a/lock") == won[0]
 
 
-def test_an_exchange_replaces_or_removes_only_what_it_expects(storage: Storage) -> None:
+def test_an_exchange_replaces_or_removes_only_the_expected_content(storage: Storage) -> None:
     storage.create("a/lock", b"first")
     storage.exchange("a/lock", b"first", b"second, longer")
     assert storage.read("a/lock") == b"second, longer"
@@ -142,7 +142,7 @@ def test_an_exchange_replaces_or_removes_only_what_it_expects(storage: Storage) 
     assert names(storage) == []
 
 
-def test_of_many_threads_that_exchange_exactly_one_wins(storage: Storage) -> None:
+def test_exactly_one_thread_wins_a_concurrent_exchange(storage: Storage) -> None:
     storage.create("a/lock", b"left behind")
     for turn in range(5):
         barrier = threading.Barrier(6)
@@ -173,7 +173,7 @@ def test_of_many_threads_that_exchange_exactly_one_wins(storage: Storage) -> Non
         assert storage.read("a/lock") == won[0]
 
 
-def test_a_larger_object_than_expected_is_refused_not_cut(storage: Storage) -> None:
+def test_an_oversized_object_is_refused_and_not_truncated(storage: Storage) -> None:
     storage.write("x", b"12345")
     assert storage.read("x", 5) == b"12345"
     with pytest.raises(StorageError, match="has 5 bytes where at most 4"):
@@ -206,7 +206,7 @@ def test_any_part_of_an_object_can_be_read(storage: Storage) -> None:
         assert (reader.size, reader.read_at(0, 10)) == (0, b"")
 
 
-def test_listings_are_sorted_by_name_and_keep_to_their_folder(storage: Storage) -> None:
+def test_listings_are_sorted_by_name_and_limited_to_their_directory(storage: Storage) -> None:
     for name in ("b/2", "a/1", "b-c/3", "b/x/4", "5", "bb/6", "ä/7"):
         storage.write(name, name.encode())
     everything = sorted(["b/2", "a/1", "b-c/3", "b/x/4", "5", "bb/6", "ä/7"])
@@ -220,7 +220,7 @@ def test_listings_are_sorted_by_name_and_keep_to_their_folder(storage: Storage) 
     assert [info.size for info in storage.list("b")] == [3, 5]
 
 
-def test_a_deleted_object_is_gone_and_its_folder_with_it(storage: Storage) -> None:
+def test_deleting_an_object_also_removes_its_empty_directory(storage: Storage) -> None:
     storage.write("a/b", b"1")
     storage.write("c", b"1")
     storage.delete("a/b")
@@ -230,7 +230,7 @@ def test_a_deleted_object_is_gone_and_its_folder_with_it(storage: Storage) -> No
 
 
 @pytest.mark.parametrize("size", [0, 1, 1 << 20, CHUNK, CHUNK + 1, 2 * CHUNK + 4321])
-def test_a_saved_file_is_the_object_and_is_consumed(
+def test_saving_a_file_stores_it_and_removes_the_local_file(
     storage: Storage, tmp_path: Path, size: int
 ) -> None:
     content = os.urandom(size)
@@ -251,7 +251,7 @@ def test_a_missing_file_cannot_be_saved(storage: Storage, tmp_path: Path) -> Non
     assert storage.stat("x") is None
 
 
-def test_staging_can_be_discarded_and_is_no_object(storage: Storage) -> None:
+def test_staged_files_are_not_objects_and_can_be_discarded(storage: Storage) -> None:
     staging = storage.staging_dir("b")
     if staging is not None:
         (staging / "left").write_bytes(b"1")

@@ -44,14 +44,14 @@ MIB = 1 << 20
         ("1TB", 10**12),
     ],
 )
-def test_sizes_are_read(text: str, size: int) -> None:
+def test_sizes_are_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize(
     "text", ["", "MiB", "-1", "1e3", "5Q", "5 parsecs", "1..5MB", "٣", "nan", "0x10", "9" * 99]
 )
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="is not a valid size; write bytes as"):
         parse_size(text)
 
@@ -65,7 +65,7 @@ def test_any_text_is_a_size_or_refused_on_one_line(text: str) -> None:
     assert told.isprintable()
 
 
-def test_a_rate_of_nothing_is_refused(tmp_path: Path) -> None:
+def test_a_zero_rate_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="at least 1 byte"):
         RateLimit(0, tmp_path / "rate")
 
@@ -94,7 +94,7 @@ def test_no_more_is_granted_than_the_rate_and_one_burst_allow(
     bucket.close()
 
 
-def test_a_busy_sender_gets_the_whole_rate(tmp_path: Path) -> None:
+def test_a_busy_sender_gets_the_full_rate(tmp_path: Path) -> None:
     clock = Clock()
     bucket = bucket_of(tmp_path, 5 * MIB, clock)
     for _ in range(100):
@@ -108,7 +108,7 @@ def test_a_large_request_is_granted_step_by_step(tmp_path: Path) -> None:
     assert clock.slept == pytest.approx([0.1] * 50)
 
 
-def test_buckets_of_one_state_share_one_rate(tmp_path: Path) -> None:
+def test_token_buckets_with_the_same_state_file_share_one_rate(tmp_path: Path) -> None:
     clock = Clock()
     buckets = [bucket_of(tmp_path, 1000, clock) for _ in range(4)]
     for _ in range(10):
@@ -124,7 +124,7 @@ def test_a_state_from_before_a_reboot_is_not_waited_for(tmp_path: Path) -> None:
     assert clock.now - 1000 == pytest.approx(0.1)
 
 
-def test_a_state_that_cannot_be_made_is_one_clear_line(tmp_path: Path) -> None:
+def test_failure_to_create_the_state_file_is_a_one_line_error(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=r"missing/rate: .*\(No such file or directory\)"):
         TokenBucket(RateLimit(1, tmp_path / "missing" / "rate"))
     bucket = TokenBucket(RateLimit(1, tmp_path / "rate"))
@@ -140,7 +140,7 @@ def send(limit: RateLimit, barrier: Barrier, nbytes: int) -> None:
         bucket.take(65536)
 
 
-def test_two_processes_keep_to_one_rate_together(tmp_path: Path) -> None:
+def test_two_processes_share_one_rate_limit(tmp_path: Path) -> None:
     context = get_context("spawn")
     limit = pickle.loads(pickle.dumps(RateLimit(5 * MIB, tmp_path / "rate")))
     barrier = context.Barrier(3)
@@ -180,7 +180,7 @@ def test_a_killed_process_leaves_no_lock_behind(tmp_path: Path) -> None:
     assert not taken.is_alive()
 
 
-def test_a_body_is_read_whole_and_paid_before_it_is_given() -> None:
+def test_a_request_body_is_complete_and_throttled_before_each_read() -> None:
     content = os.urandom(200_000)
     paid: list[int] = []
     body = ThrottledBody(content, paid.append)
@@ -199,7 +199,7 @@ def test_a_body_is_read_whole_and_paid_before_it_is_given() -> None:
     assert sum(paid) == len(content) + 3
 
 
-def test_the_maker_of_files_pays_only_where_saving_is_a_move(tmp_path: Path) -> None:
+def test_the_file_writer_is_throttled_only_for_local_storage(tmp_path: Path) -> None:
     limit = RateLimit(1000, tmp_path / "rate")
     for url, pays in (
         ("/b", True),

@@ -31,7 +31,7 @@ def names(storage: LocalStorage, prefix: str = "") -> list[str]:
     return [info.name for info in storage.list(prefix)]
 
 
-def test_what_is_written_is_read_back_and_replaced_whole(storage: LocalStorage) -> None:
+def test_an_object_can_be_written_read_and_entirely_replaced(storage: LocalStorage) -> None:
     storage.write("a/b", b"one")
     storage.write("a/b", b"second")
     assert storage.read("a/b") == b"second"
@@ -50,7 +50,7 @@ def test_create_refuses_a_name_that_is_taken_and_keeps_its_content(storage: Loca
     assert all_files(storage) == {"a/lock"}
 
 
-def test_create_works_where_there_are_no_hard_links(
+def test_create_works_without_hard_links(
     storage: LocalStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "link", raising(errno.EPERM))
@@ -74,7 +74,7 @@ def test_a_saved_file_is_moved_without_a_copy(storage: LocalStorage) -> None:
 
 
 @pytest.mark.parametrize("kind", ["link", "folder", "file"])
-def test_a_staging_directory_is_made_anew_whatever_has_its_name(
+def test_a_staging_directory_replaces_anything_with_its_name(
     kind: str, storage: LocalStorage, tmp_path: Path
 ) -> None:
     victim = tmp_path / "victim"
@@ -147,7 +147,7 @@ def test_temporary_files_are_never_listed_and_can_be_discarded(storage: LocalSto
     assert [path.name for path in elsewhere.iterdir()] == [".bkctl-tmp-3"]
 
 
-def test_listing_is_sorted_by_whole_names_and_recursive(storage: LocalStorage) -> None:
+def test_listing_is_recursive_and_sorted_by_full_name(storage: LocalStorage) -> None:
     for name in ("b", "a/z", "a-b/x", "a/c/y", "a.x"):
         storage.write(name, b"")
     assert names(storage) == ["a-b/x", "a.x", "a/c/y", "a/z", "b"]
@@ -156,7 +156,7 @@ def test_listing_is_sorted_by_whole_names_and_recursive(storage: LocalStorage) -
     assert storage.list_folders("a") == ("c",)
 
 
-def test_what_is_not_there_is_none_or_nothing_or_named(storage: LocalStorage) -> None:
+def test_a_missing_object_yields_none_an_empty_list_or_a_named_error(storage: LocalStorage) -> None:
     storage.write("x", b"")
     assert storage.stat("y") is None
     assert storage.stat("a/b/c") is None
@@ -169,7 +169,7 @@ def test_what_is_not_there_is_none_or_nothing_or_named(storage: LocalStorage) ->
             storage.read(missing)
 
 
-def test_a_missing_root_is_an_error_to_list_but_not_to_look_into(tmp_path: Path) -> None:
+def test_a_missing_root_fails_a_listing_but_not_a_lookup(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path / "mistyped")
     with pytest.raises(StorageError, match="mistyped: cannot be listed"):
         storage.list_folders()
@@ -180,7 +180,7 @@ def test_a_missing_root_is_an_error_to_list_but_not_to_look_into(tmp_path: Path)
     assert not (tmp_path / "mistyped").exists()
 
 
-def test_delete_takes_empty_folders_along_but_never_the_root(storage: LocalStorage) -> None:
+def test_delete_removes_empty_directories_but_never_the_root(storage: LocalStorage) -> None:
     storage.write("a/b/c", b"")
     storage.write("a/d", b"")
     storage.delete("a/b/c")
@@ -191,7 +191,7 @@ def test_delete_takes_empty_folders_along_but_never_the_root(storage: LocalStora
     assert root_of(storage).is_dir()
 
 
-def test_many_objects_are_deleted_be_they_there_or_not(storage: LocalStorage) -> None:
+def test_deleting_many_objects_ignores_missing_ones(storage: LocalStorage) -> None:
     for name in ("a/b/c", "a/d", "a/e", "f"):
         storage.write(name, b"")
     storage.delete_all(["a/b/c", "a/d", "a/gone", "nowhere/x", "f"])
@@ -213,7 +213,7 @@ def test_any_part_of_an_object_can_be_read(storage: LocalStorage) -> None:
         reader.read_at(0, 1)
 
 
-def test_an_object_above_the_limit_is_refused_and_not_cut(storage: LocalStorage) -> None:
+def test_an_object_above_the_limit_is_refused_and_not_truncated(storage: LocalStorage) -> None:
     storage.write("x", b"12345")
     assert storage.read("x", limit=5) == b"12345"
     with pytest.raises(StorageError, match="x: has 5 bytes where at most 4"):
@@ -294,7 +294,7 @@ def raising(code: int) -> Callable[..., None]:
     ],
 )
 @pytest.mark.parametrize("step", ["fsync", "open", "mkdir"])
-def test_a_full_or_closed_disk_is_one_clear_line_and_leaves_nothing(
+def test_a_full_or_unwritable_disk_is_a_one_line_error_and_leaves_no_files(
     storage: LocalStorage,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -320,7 +320,7 @@ def test_a_full_or_closed_disk_is_one_clear_line_and_leaves_nothing(
     assert not root_of(storage).exists() or all_files(storage) == set()
 
 
-def test_a_file_in_the_place_of_a_folder_is_one_clear_line(storage: LocalStorage) -> None:
+def test_a_file_in_place_of_a_directory_is_a_one_line_error(storage: LocalStorage) -> None:
     storage.write("a", b"")
     with pytest.raises(StorageError, match=r"a/x: cannot be written \(Not a directory\)"):
         storage.write("a/x", b"")
@@ -347,7 +347,7 @@ def test_a_replacement_that_fails_leaves_the_old_object(
         assert all_files(storage) == {"x"}
 
 
-def test_the_name_of_a_folder_is_made_durable_once_each_time_it_is_made(
+def test_a_directory_entry_is_synced_once_per_creation(
     storage: LocalStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage.write("x", b"")
@@ -375,7 +375,7 @@ def test_the_name_of_a_folder_is_made_durable_once_each_time_it_is_made(
     assert synced.count(root) == 1
 
 
-def test_files_that_cannot_be_objects_are_passed_over(storage: LocalStorage) -> None:
+def test_files_that_cannot_be_objects_are_skipped(storage: LocalStorage) -> None:
     storage.write("x", b"")
     root = root_of(storage)
     (root / "lost+found").mkdir()

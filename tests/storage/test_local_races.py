@@ -1,4 +1,4 @@
-"""Of many that create one name at a time, exactly one wins."""
+"""Test that exactly one of several concurrent attempts to create an object succeeds."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def all_files(storage: LocalStorage) -> set[str]:
     return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()}
 
 
-def test_of_many_threads_that_create_exactly_one_wins(storage: LocalStorage) -> None:
+def test_exactly_one_thread_wins_a_concurrent_create(storage: LocalStorage) -> None:
     contenders = 8
     barrier = threading.Barrier(contenders)
     won: list[bytes] = []
@@ -66,7 +66,7 @@ def create_in_process(arguments: tuple[Path, int]) -> int:
     return wins
 
 
-def test_of_two_processes_that_create_exactly_one_wins_each_name(tmp_path: Path) -> None:
+def test_exactly_one_of_two_processes_creates_each_name(tmp_path: Path) -> None:
     rounds = 50
     # What forks them (`tests.support.forked`) may have blocked the signal by which the pool ends
     # them.

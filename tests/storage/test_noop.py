@@ -9,7 +9,7 @@ from bkctl.storage.base import ChangedError, NotFoundError
 from bkctl.storage.noop import NoopStorage
 
 
-def test_everything_is_taken_and_nothing_is_kept(tmp_path: Path) -> None:
+def test_all_writes_are_accepted_and_nothing_is_stored(tmp_path: Path) -> None:
     storage = NoopStorage()
     source = tmp_path / "x.sst"
     source.write_bytes(b"1")
@@ -31,7 +31,7 @@ def test_everything_is_taken_and_nothing_is_kept(tmp_path: Path) -> None:
             read("a")
 
 
-def test_a_missing_source_file_and_a_bad_name_are_told(tmp_path: Path) -> None:
+def test_a_missing_source_file_and_a_bad_name_are_reported(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="cannot be deleted"):
         NoopStorage().save_file("x", tmp_path / "missing")
     with pytest.raises(StorageError, match="invalid object name"):

@@ -82,14 +82,14 @@ def retrying(flaky: Flaky, clock: Clock, policy: RetryPolicy | None = None) -> R
     return RetryStorage(flaky, policy, clock=clock, sleep=clock.sleep, chance=lambda: 0.0)
 
 
-def test_what_passes_is_tried_again_after_growing_pauses(flaky: Flaky, clock: Clock) -> None:
+def test_transient_errors_are_retried_with_growing_delays(flaky: Flaky, clock: Clock) -> None:
     flaky.errors = [transient() for _ in range(4)]
     assert retrying(flaky, clock).stat("x") is None
     assert clock.slept == [0.5, 1.0, 2.0, 4.0]
 
 
 @given(failures=st.integers(1, 5000), chance=st.floats(0, 1, exclude_max=True))
-def test_a_pause_is_between_half_and_whole_of_what_doubles_up_to_a_bound(
+def test_delays_double_up_to_a_limit_and_are_shortened_by_at_most_half(
     failures: int, chance: float
 ) -> None:
     delay = RetryPolicy().delay(failures, chance)
@@ -105,7 +105,7 @@ def test_a_pause_is_between_half_and_whole_of_what_doubles_up_to_a_bound(
         StorageError("gcs://b: x: permission denied (403); check"),
     ],
 )
-def test_what_cannot_pass_is_final_at_once(flaky: Flaky, clock: Clock, error: StorageError) -> None:
+def test_permanent_errors_are_not_retried(flaky: Flaky, clock: Clock, error: StorageError) -> None:
     flaky.errors = [error]
     with pytest.raises(type(error)) as e:
         retrying(flaky, clock).stat("x")
@@ -113,7 +113,7 @@ def test_what_cannot_pass_is_final_at_once(flaky: Flaky, clock: Clock, error: St
     assert (flaky.calls, clock.slept) == (1, [])
 
 
-def test_without_any_success_it_gives_up_within_30_seconds(flaky: Flaky, clock: Clock) -> None:
+def test_retries_stop_within_30_seconds_without_any_success(flaky: Flaky, clock: Clock) -> None:
     flaky.errors = [transient() for _ in range(100)]
     with pytest.raises(StorageError, match=r"busy\); wait \(gave up after 6 tries, 16 s") as e:
         retrying(flaky, clock).stat("x")
@@ -121,7 +121,7 @@ def test_without_any_success_it_gives_up_within_30_seconds(flaky: Flaky, clock: 
     assert sum(clock.slept) <= 30
 
 
-def test_a_slow_failure_is_not_begun_again_where_it_cannot_end_in_time(
+def test_a_slow_failure_is_not_retried_if_it_would_miss_the_deadline(
     flaky: Flaky, clock: Clock
 ) -> None:
     def stall() -> None:
@@ -134,7 +134,9 @@ def test_a_slow_failure_is_not_begun_again_where_it_cannot_end_in_time(
 
 
 @pytest.mark.parametrize("answer", ["success", "not found"])
-def test_once_answered_it_goes_on_for_five_minutes(flaky: Flaky, clock: Clock, answer: str) -> None:
+def test_retries_continue_for_five_minutes_after_a_first_response(
+    flaky: Flaky, clock: Clock, answer: str
+) -> None:
     storage = retrying(flaky, clock)
     if answer == "success":
         storage.stat("x")
@@ -147,7 +149,7 @@ def test_once_answered_it_goes_on_for_five_minutes(flaky: Flaky, clock: Clock, a
     assert 280 < sum(clock.slept) <= 300
 
 
-def test_a_call_that_gets_further_may_take_longer_than_the_deadline(
+def test_a_call_that_makes_progress_may_exceed_the_deadline(
     flaky: Flaky, clock: Clock, tmp_path: Path
 ) -> None:
     path = tmp_path / "file"
@@ -158,7 +160,7 @@ def test_a_call_that_gets_further_may_take_longer_than_the_deadline(
     assert sum(clock.slept) > 600
 
 
-def test_a_create_whose_answer_was_lost_is_a_success(flaky: Flaky, clock: Clock) -> None:
+def test_a_create_whose_response_was_lost_succeeds(flaky: Flaky, clock: Clock) -> None:
     flaky.lost = [transient()]
     retrying(flaky, clock).create("x", b"mine")
     assert flaky.read("x") == b"mine"
@@ -166,7 +168,9 @@ def test_a_create_whose_answer_was_lost_is_a_success(flaky: Flaky, clock: Clock)
 
 
 @pytest.mark.parametrize("theirs", [b"them", b"longer than mine", b""])
-def test_a_create_that_was_overtaken_is_told_so(flaky: Flaky, clock: Clock, theirs: bytes) -> None:
+def test_a_create_that_loses_a_race_reports_the_conflict(
+    flaky: Flaky, clock: Clock, theirs: bytes
+) -> None:
     flaky.errors = [transient()]
 
     def overtake(seconds: float) -> None:
@@ -179,7 +183,7 @@ def test_a_create_that_was_overtaken_is_told_so(flaky: Flaky, clock: Clock, thei
     assert flaky.read("x") == theirs
 
 
-def test_the_same_content_without_a_failure_of_ours_is_someone_elses(
+def test_identical_content_is_a_conflict_unless_an_attempt_failed(
     flaky: Flaky, clock: Clock
 ) -> None:
     flaky.write("x", b"same")
@@ -188,7 +192,7 @@ def test_the_same_content_without_a_failure_of_ours_is_someone_elses(
 
 
 @pytest.mark.parametrize("new", [b"new", None])
-def test_an_exchange_whose_answer_was_lost_is_a_success(
+def test_an_exchange_whose_response_was_lost_succeeds(
     flaky: Flaky, clock: Clock, new: bytes | None
 ) -> None:
     flaky.write("x", b"old")
@@ -198,7 +202,7 @@ def test_an_exchange_whose_answer_was_lost_is_a_success(
 
 
 @pytest.mark.parametrize("new", [b"new", None])
-def test_an_exchange_that_was_overtaken_is_told_so(
+def test_an_exchange_that_loses_a_race_reports_the_conflict(
     flaky: Flaky, clock: Clock, new: bytes | None
 ) -> None:
     flaky.write("x", b"old")
@@ -214,7 +218,7 @@ def test_an_exchange_that_was_overtaken_is_told_so(
     assert flaky.read("x") == b"theirs"
 
 
-def test_a_listing_that_is_cut_goes_on_where_it_was(flaky: Flaky, clock: Clock) -> None:
+def test_an_interrupted_listing_resumes_after_the_last_object(flaky: Flaky, clock: Clock) -> None:
     expected = [f"{number:02}" for number in range(20)]
     for name in expected:
         flaky.write(name, b"")
@@ -228,7 +232,7 @@ def test_a_listing_that_is_cut_goes_on_where_it_was(flaky: Flaky, clock: Clock) 
     assert len(clock.slept) == 8
 
 
-def test_every_retry_is_told_and_counted(flaky: Flaky, clock: Clock) -> None:
+def test_every_retry_is_reported_and_counted(flaky: Flaky, clock: Clock) -> None:
     metrics = Metrics()
     inner = retrying(flaky, clock)
     inner.on_retry = metrics.count_retry
@@ -301,7 +305,7 @@ def test_a_busy_service_is_waited_for_as_long_as_it_asks(tmp_path: Path) -> None
     assert clock.slept == [40.0, 1.0]
 
 
-def test_only_silence_ends_a_run_early(tmp_path: Path) -> None:
+def test_only_a_service_that_never_responds_gets_the_short_deadline(tmp_path: Path) -> None:
     waited = []
     for is_answer in (False, True):
         inner = Flaky(tmp_path)
@@ -318,7 +322,7 @@ def test_only_silence_ends_a_run_early(tmp_path: Path) -> None:
     ("text", "seconds"),
     [("7", 7.0), ("100000", 120.0), ("Fri, 01 Jan 1999 00:00:00 GMT", 0.0), ("soon", 0.0)],
 )
-def test_what_a_service_asks_for_is_read_from_its_answer(text: str, seconds: float) -> None:
+def test_the_retry_delay_is_read_from_the_response(text: str, seconds: float) -> None:
     error = status_failure("s3://b", "x", "no", 503, retry_after=text)
     assert isinstance(error, TransientError)
     assert (error.is_answer, error.pause) == (True, seconds)

@@ -56,7 +56,7 @@ def test_cloud_urls_give_bucket_prefix_and_options() -> None:
         ("local:///b?x=1", {}, ("x",)),
     ],
 )
-def test_urls_are_taken_as_br_takes_them(
+def test_urls_are_parsed_as_in_br(
     url: str, options: dict[str, str], passed_over: tuple[str, ...]
 ) -> None:
     spec = parse_storage(url.replace("://b/", "://bucket/"))
@@ -78,7 +78,7 @@ def test_a_spec_can_be_pickled() -> None:
         "s3://bucket?endpoint=https://user:HIDDEN@host/",
     ],
 )
-def test_secrets_do_not_show(url: str) -> None:
+def test_secrets_are_masked(url: str) -> None:
     spec = parse_storage(url)
     shown = str(spec.__rich_repr__())
     for text in (spec.display, str(spec), repr(spec), f"{spec}", f"{[spec]}", shown):
@@ -103,7 +103,7 @@ def test_secrets_do_not_show(url: str) -> None:
         "gcs://bucket/p?credentials-file=HIDDEN%0a",
     ],
 )
-def test_secrets_do_not_show_in_refusals(url: str) -> None:
+def test_secrets_are_masked_in_errors(url: str) -> None:
     with pytest.raises(UsageError) as e:
         parse_storage(url)
     assert "HIDDEN" not in str(e.value)
@@ -131,7 +131,7 @@ def test_secrets_do_not_show_in_refusals(url: str) -> None:
         ("local:///a#b", "%23"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_by_name(url: str, why: str) -> None:
+def test_an_invalid_url_is_refused_with_the_reason(url: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         parse_storage(url)
 
@@ -152,7 +152,7 @@ def test_local_and_noop_are_opened(tmp_path: Path) -> None:
     assert isinstance(open_storage(parse_storage("noop://")), NoopStorage)
 
 
-def test_a_kind_that_is_not_installed_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backend_that_is_not_installed_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (
         "bkctl.storage.gcs.backend",
         "bkctl.storage.s3.backend",

@@ -1,4 +1,4 @@
-"""Ranges and a clock for the tests of progress."""
+"""Provide key ranges and a clock for the tests of progress displays."""
 
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch

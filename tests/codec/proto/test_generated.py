@@ -1,4 +1,4 @@
-"""The generated code: made of the .proto files as they are, to serve two majors of protobuf."""
+"""Test the code generated from the .proto files, which supports two major protobuf versions."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_message_with_maps_and_unknown_fields_is_read() -> None:
     assert newer.files["db/1.sst"].key_id == 7
 
 
-def test_a_field_of_the_wrong_kind_is_damage_wherever_it_lies() -> None:
+def test_a_field_of_the_wrong_type_is_corruption_at_any_depth() -> None:
     with pytest.raises(CorruptionError, match="conf_ver is not a number"):
         parse(raft_serverpb_pb2.RegionLocalState, bytes.fromhex("12042202 0a00"))
     with pytest.raises(CorruptionError, match="peer id is not a number"):

@@ -1,4 +1,4 @@
-"""Messages gone through field by field: what protobuf reads, and nothing of what is none."""
+"""Test that reading a message field by field matches protobuf, and rejects invalid messages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def walked(data: bytes, piece: int = 1 << 20) -> bytes:
 
 
 @given(FILES, st.integers(0, (1 << 64) - 1), st.booleans(), st.integers(1, 20))
-def test_fields_are_those_of_the_message(
+def test_streamed_fields_match_the_message(
     names: list[str], end_version: int, is_raw: bool, piece: int
 ) -> None:
     message = backup_pb2.BackupMeta(end_version=end_version, is_raw_kv=is_raw)
@@ -33,7 +33,7 @@ def test_fields_are_those_of_the_message(
     assert walked(data, piece) == data
 
 
-def test_fields_that_nobody_takes_are_passed_over() -> None:
+def test_unread_fields_are_skipped() -> None:
     message = backup_pb2.BackupMeta(end_version=7, files=[backup_pb2.File(name="a" * 5000)])
     data = message.SerializeToString()
     stream = ByteStream(read_bytes(data), 0, len(data), piece_size=16)
@@ -55,6 +55,6 @@ def test_fields_that_nobody_takes_are_passed_over() -> None:
         b"\x80" * 11,
     ],
 )
-def test_what_is_no_message_is_refused(data: bytes) -> None:
+def test_an_invalid_message_is_refused(data: bytes) -> None:
     with pytest.raises(CorruptionError):
         walked(data)

@@ -66,7 +66,7 @@ def is_completion(request: Request) -> bool:
 @pytest.mark.parametrize(
     "fault", [Fault.STATUS_503, Fault.CUT_REQUEST, Fault.LOST_ANSWER, Fault.DAMAGED_REQUEST]
 )
-def test_an_upload_that_is_cut_goes_on_with_the_block_it_was_at(
+def test_an_interrupted_upload_resumes_at_its_current_block(
     storage: AzureStorage, proxy: FaultProxy, tmp_path: Path, fault: Fault
 ) -> None:
     content = os.urandom(2 * CHUNK + 99)
@@ -84,7 +84,7 @@ def test_an_upload_that_is_cut_goes_on_with_the_block_it_was_at(
 
 
 @pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.LOST_ANSWER, Fault.CUT_REQUEST])
-def test_a_completion_without_an_answer_is_made_again(
+def test_a_completion_without_a_response_is_repeated(
     storage: AzureStorage, proxy: FaultProxy, tmp_path: Path, fault: Fault
 ) -> None:
     content = os.urandom(CHUNK + 99)
@@ -97,7 +97,7 @@ def test_a_completion_without_an_answer_is_made_again(
     assert not path.exists()
 
 
-def test_an_upload_whose_blocks_are_gone_begins_anew(
+def test_an_upload_restarts_if_its_blocks_are_lost(
     storage: AzureStorage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     content = os.urandom(CHUNK + 99)
@@ -120,7 +120,7 @@ def test_an_upload_whose_blocks_are_gone_begins_anew(
 
 
 @pytest.mark.parametrize("exclusive", [True, False])
-def test_content_damaged_on_its_way_is_refused_and_can_be_sent_again(
+def test_a_corrupt_upload_is_refused_and_can_be_retried(
     storage: AzureStorage, proxy: FaultProxy, exclusive: bool
 ) -> None:
     put = storage.create if exclusive else storage.write
@@ -132,7 +132,7 @@ def test_content_damaged_on_its_way_is_refused_and_can_be_sent_again(
 
 
 @pytest.mark.parametrize("size", [7, CHUNK + 99])
-def test_content_damaged_on_its_way_back_is_noticed(
+def test_a_corrupt_download_is_detected(
     storage: AzureStorage, proxy: FaultProxy, tmp_path: Path, size: int
 ) -> None:
     content = os.urandom(size)
@@ -143,7 +143,7 @@ def test_content_damaged_on_its_way_back_is_noticed(
     assert storage.read("x") == content
 
 
-def test_a_cut_answer_is_asked_for_again_by_the_one_policy_only(
+def test_a_truncated_response_is_retried_only_by_the_retry_policy(
     storage: AzureStorage, proxy: FaultProxy
 ) -> None:
     storage.write("x", b"content")
@@ -154,7 +154,7 @@ def test_a_cut_answer_is_asked_for_again_by_the_one_policy_only(
     assert storage.read("x") == b"content"
 
 
-def test_a_create_whose_answer_was_lost_is_a_success(
+def test_a_create_whose_response_was_lost_succeeds(
     storage: AzureStorage, proxy: FaultProxy
 ) -> None:
     clock = Clock()
@@ -174,7 +174,7 @@ def test_a_reader_stays_with_the_version_it_opened(storage: AzureStorage) -> Non
             reader.read_at(0, 5)
 
 
-def test_a_listing_that_is_cut_goes_on_with_the_page_it_was_at(
+def test_an_interrupted_listing_resumes_at_its_current_page(
     proxy: FaultProxy, storage: AzureStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = [f"a/{number}" for number in range(7)]
@@ -191,7 +191,7 @@ def test_a_listing_that_is_cut_goes_on_with_the_page_it_was_at(
     assert storage.list_folders() == ("a",)
 
 
-def test_trees_are_listed_in_the_order_of_names(
+def test_directory_trees_are_listed_in_name_order(
     server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with AzureFolders(server).running() as proxy, open_azure(proxy) as storage:
@@ -207,7 +207,7 @@ def test_trees_are_listed_in_the_order_of_names(
         assert storage.stat("a") is None
 
 
-def test_only_data_files_are_of_the_tier_asked_for(proxy: FaultProxy, tmp_path: Path) -> None:
+def test_only_data_files_use_the_requested_access_tier(proxy: FaultProxy, tmp_path: Path) -> None:
     seen: list[Request] = []
     proxy.plan = seen.append
     with open_azure(proxy, "&access-tier=cool") as storage:
@@ -218,7 +218,7 @@ def test_only_data_files_are_of_the_tier_asked_for(proxy: FaultProxy, tmp_path: 
     assert [r.headers.get("x-ms-access-tier") for r in made] == [None, "Cool", "Cool"]
 
 
-def test_uploads_hold_to_the_rate_within_a_file(
+def test_uploads_obey_the_rate_limit_within_a_file(
     proxy: FaultProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken: list[int] = []

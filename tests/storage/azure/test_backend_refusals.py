@@ -1,4 +1,4 @@
-"""What Azure Blob Storage refuses is told in one line: containers, credentials, rights, options."""
+"""Test the one-line errors for Azure containers, credentials, privileges and options."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def _no_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
-def test_a_wrong_container_is_told(server: str) -> None:
+def test_a_wrong_container_is_reported(server: str) -> None:
     storage, clock = retrying(url_of("azblob", server, "p").replace("bucket", "bukket"))
     refused(storage, r"azblob://bukket/p.*status 404: ContainerNotFound.*check the container's")
     assert clock.slept == []
 
 
-def test_a_wrong_key_is_told(server: str) -> None:
+def test_a_wrong_key_is_reported(server: str) -> None:
     storage, clock = retrying(url_of("azblob", server, "p").replace(AZURE_KEY, KEY))
     refused(storage, "permission denied, status 403.*check the account's name and key")
     assert clock.slept == []
@@ -58,7 +58,9 @@ def test_a_wrong_key_is_told(server: str) -> None:
         (200, "", "the response is malformed.*gave up"),
     ],
 )
-def test_refused_credentials_and_rights_are_told(status: int, code: str, match: str) -> None:
+def test_rejected_credentials_and_missing_privileges_are_reported(
+    status: int, code: str, match: str
+) -> None:
     body = f"<Error><Code>{code}</Code><Message>No\nway</Message></Error>".encode() if code else b""
     with answering(status, body, "application/xml") as endpoint:
         storage, _ = retrying(url_of("azblob", endpoint, "p").replace(AZURE_KEY, KEY))
@@ -67,7 +69,7 @@ def test_refused_credentials_and_rights_are_told(status: int, code: str, match: 
         assert str(e.value).isprintable()
 
 
-def test_what_may_pass_is_tried_again() -> None:
+def test_transient_errors_are_retried() -> None:
     body = b"<Error><Code>ServerBusy</Code><Message>Wait</Message></Error>"
     with answering(400, body, "application/xml") as endpoint:
         storage, clock = retrying(url_of("azblob", endpoint, "p"))
@@ -76,21 +78,21 @@ def test_what_may_pass_is_tried_again() -> None:
     assert len(clock.slept) >= 5
 
 
-def test_an_endpoint_that_does_not_answer_is_told() -> None:
+def test_an_endpoint_that_does_not_answer_is_reported() -> None:
     storage, clock = retrying(url_of("azblob", f"http://127.0.0.1:{free_port()}", "p"))
     with pytest.raises(StorageError, match=r"127.0.0.1:\d+: connection refused\); check.*gave up"):
         list(storage.list())
     assert 10 < sum(clock.slept) <= 30
 
 
-def test_an_endpoint_that_stalls_is_told(server: str) -> None:
+def test_an_endpoint_that_stalls_is_reported(server: str) -> None:
     with FaultProxy(server, first(Fault.STALL, 1000, lambda request: True)).running() as proxy:
         storage, _ = retrying(url_of("azblob", proxy.endpoint, "p", "&timeout=0.2"))
         with pytest.raises(StorageError, match=r"timed out\); check the endpoint"):
             storage.stat("x")
 
 
-def test_an_unknown_host_is_told() -> None:
+def test_an_unknown_host_is_reported() -> None:
     storage, _ = retrying(url_of("azblob", "http://nowhere.invalid", "p"))
     with pytest.raises(StorageError, match=r"nowhere.invalid: host name not found\); check"):
         storage.stat("x")
@@ -148,20 +150,22 @@ def test_account_and_key_come_from_the_environment(
         ("account-name=a&timeout=0", "timeout must be"),
     ],
 )
-def test_options_that_cannot_be_meant_are_refused(options: str, match: str) -> None:
+def test_invalid_options_are_refused(options: str, match: str) -> None:
     with pytest.raises(UsageError, match=match) as e:
         open_storage(parse_storage(f"azblob://bucket?{options}"))
     assert "HIDDEN" not in str(e.value)
     assert KEY not in str(e.value)
 
 
-def test_a_missing_client_is_told_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_client_library_is_reported_with_the_extra_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "bkctl.storage.azure.backend", None)
     with pytest.raises(UsageError, match="-m pip install 'azure-storage-blob>="):
         open_storage(parse_storage("azblob://bucket/p?account-name=a"))
 
 
-def test_credentials_that_nobody_has_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_credentials_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     # Of all places where azure-identity looks, one that answers at once.
     monkeypatch.setenv("AZURE_TOKEN_CREDENTIALS", "EnvironmentCredential")
     storage, clock = retrying("azblob://bucket/p?account-name=a&endpoint=https://127.0.0.1:1")

@@ -1,4 +1,4 @@
-"""Many objects go with few requests, and none is left that a service refused to take along."""
+"""Test batch deletion, including objects that the service fails to delete in a batch."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def left(storage: Storage) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
-def test_hundreds_go_with_one_request(kind: str, endpoints: Endpoints) -> None:
+def test_hundreds_of_objects_are_deleted_in_one_request(kind: str, endpoints: Endpoints) -> None:
     with asked(before(endpoints[kind], kind), kind) as (proxy, storage):
         names = filled(storage)
         proxy.requests.clear()
@@ -79,14 +79,14 @@ def test_hundreds_go_with_one_request(kind: str, endpoints: Endpoints) -> None:
         assert left(storage) == names[:1]
 
 
-def test_an_emulator_of_google_without_batches_is_asked_for_each(endpoints: Endpoints) -> None:
+def test_a_gcs_emulator_without_batches_gets_one_request_per_object(endpoints: Endpoints) -> None:
     with open_storage(parse_storage(url_of("gcs", endpoints["gcs"], uuid4().hex))) as storage:
         storage.delete_all(filled(storage, 20))
         assert left(storage) == []
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
-def test_a_batch_whose_answer_was_lost_is_sent_again(kind: str, endpoints: Endpoints) -> None:
+def test_a_batch_whose_response_was_lost_is_sent_again(kind: str, endpoints: Endpoints) -> None:
     with asked(before(endpoints[kind], kind), kind) as (proxy, storage):
         names = filled(storage, 20)
         proxy.plan = first(Fault.LOST_ANSWER, 1, lambda request: request.method == "POST")
@@ -95,7 +95,7 @@ def test_a_batch_whose_answer_was_lost_is_sent_again(kind: str, endpoints: Endpo
         assert left(storage) == []
 
 
-def test_a_service_without_batches_is_asked_for_each(endpoints: Endpoints) -> None:
+def test_a_service_without_batches_gets_one_request_per_object(endpoints: Endpoints) -> None:
     service = LackingService(endpoints["s3"], batches=False)
     with asked(service, "s3") as (_, storage):
         for _ in range(2):
@@ -104,7 +104,7 @@ def test_a_service_without_batches_is_asked_for_each(endpoints: Endpoints) -> No
         assert service.lacked["batches"] == 1
 
 
-def test_what_stays_of_a_batch_is_told_by_name(endpoints: Endpoints) -> None:
+def test_objects_that_a_batch_did_not_delete_are_reported_by_name(endpoints: Endpoints) -> None:
     def forward(request: Request) -> Answer:
         if request.method == "POST" and request.target.endswith("?delete"):
             key = request.body.split(b"<Key>")[3].split(b"</Key>")[0]
@@ -125,7 +125,7 @@ def test_what_stays_of_a_batch_is_told_by_name(endpoints: Endpoints) -> None:
 
 
 @pytest.mark.parametrize(("kind", "service"), [("gcs", GoogleFolders), ("azblob", AzureFolders)])
-def test_folders_go_with_the_last_of_what_was_in_them(
+def test_directories_are_removed_with_their_last_object(
     kind: str, service: type[GoogleFolders | AzureFolders], endpoints: Endpoints
 ) -> None:
     with asked(service(endpoints[kind]), kind) as (proxy, storage):
@@ -146,9 +146,7 @@ def test_folders_go_with_the_last_of_what_was_in_them(
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
-def test_where_folders_are_only_names_there_is_none_to_remove(
-    kind: str, endpoints: Endpoints
-) -> None:
+def test_a_flat_namespace_has_no_directories_to_remove(kind: str, endpoints: Endpoints) -> None:
     with asked(before(endpoints[kind], kind), kind) as (_, storage):
         storage.write("a/1", b"1")
         storage.remove_folder("a")

@@ -1,7 +1,7 @@
-"""Storages behind a network that fails: calls complete exactly or fail clearly, never otherwise.
+"""Test that on a failing network each storage call either completes correctly or raises an error.
 
-A model holds what each object may contain. A call that completed leaves one possibility; one that
-failed leaves two, and what is there must be one of them.
+A model tracks the possible contents of each object. A completed call leaves one possibility, and a
+failed call leaves two. The stored content must be one of the possibilities.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ def test_with_one_request_in_ten_failing_every_call_completes(
 
 @pytest.mark.parametrize("kind", some("gcs", soak=("s3", "azblob")))
 @pytest.mark.parametrize("seed", some(0, soak=(1, 2)))
-def test_with_most_requests_failing_calls_complete_or_say_so(
+def test_with_most_requests_failing_calls_complete_or_raise(
     endpoints: Endpoints, tmp_path: Path, kind: str, seed: int
 ) -> None:
     hasty = RetryPolicy(deadline=1.0, start_deadline=1.0)
@@ -217,7 +217,7 @@ def test_with_most_requests_failing_calls_complete_or_say_so(
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
-def test_stalls_are_cut_off_and_tried_again(
+def test_stalled_requests_time_out_and_are_retried(
     endpoints: Endpoints, tmp_path: Path, kind: str
 ) -> None:
     proxy, model, _ = run(kind, endpoints[kind], tmp_path, 3, 12, 6, (Fault.STALL,), timeout=0.2)
@@ -226,7 +226,7 @@ def test_stalls_are_cut_off_and_tried_again(
     assert proxy.faults[Fault.STALL] > 0
 
 
-def test_a_service_that_cannot_tell_how_far_an_upload_came_gets_it_anew(
+def test_an_upload_restarts_if_the_service_cannot_report_its_progress(
     endpoints: Endpoints, tmp_path: Path
 ) -> None:
     proxy, model, _ = run(

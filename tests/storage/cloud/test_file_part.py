@@ -1,4 +1,4 @@
-"""Parts of files as request bodies."""
+"""Test the use of a byte range of a file as an HTTP request body."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def problem(error: OSError | None) -> StorageError:
 
 
 @pytest.mark.parametrize(("offset", "size"), [(0, 3 << 20), (5, 1), (1 << 20, 1 << 20), (7, 0)])
-def test_a_body_is_its_part(offset: int, size: int, tmp_path: Path) -> None:
+def test_a_request_body_contains_exactly_its_byte_range(
+    offset: int, size: int, tmp_path: Path
+) -> None:
     content = os.urandom(3 << 20)
     (tmp_path / "f").write_bytes(content)
     wanted = content[offset : offset + size]
@@ -36,13 +38,13 @@ def test_a_body_is_its_part(offset: int, size: int, tmp_path: Path) -> None:
         assert body.read(10) == wanted[-1:]
 
 
-def test_a_file_that_became_shorter_is_told(tmp_path: Path) -> None:
+def test_a_file_that_became_shorter_is_reported(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"x" * 10)
     with (tmp_path / "f").open("rb") as file, pytest.raises(StorageError, match="shorter"):
         FileBody(FilePart(file, 4, 7, problem)).read()
 
 
-def test_a_request_that_is_repeated_sends_all_of_it_again(
+def test_a_repeated_request_sends_the_entire_body_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "f").write_bytes(b"0123456789")

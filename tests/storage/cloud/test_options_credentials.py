@@ -1,4 +1,4 @@
-"""Credentials that come late, end in a run, or need a right more than others."""
+"""Test credentials that become available late, expire during a run, or need an extra privilege."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def expiring(proxy: FaultProxy) -> list[str]:
     return valid
 
 
-def test_a_token_that_ends_in_a_run_is_looked_for_anew(endpoints: Endpoints, aws: Path) -> None:
+def test_a_token_that_expires_during_a_run_is_reloaded(endpoints: Endpoints, aws: Path) -> None:
     with FaultProxy(endpoints["s3"]).running() as proxy:
         valid = expiring(proxy)
         aws.write_text(keys("first"))
@@ -69,7 +69,7 @@ def test_a_token_that_ends_in_a_run_is_looked_for_anew(endpoints: Endpoints, aws
         assert len(clock.slept) == 1
 
 
-def test_of_many_threads_each_goes_on_with_the_new_token(endpoints: Endpoints, aws: Path) -> None:
+def test_all_threads_continue_with_the_new_token(endpoints: Endpoints, aws: Path) -> None:
     with FaultProxy(endpoints["s3"]).running() as proxy:
         valid = expiring(proxy)
         aws.write_text(keys("first"))
@@ -82,7 +82,7 @@ def test_of_many_threads_each_goes_on_with_the_new_token(endpoints: Endpoints, a
         assert [info.name for info in storage.list()] == [*names, "x"]
 
 
-def test_a_token_that_has_ended_is_called_that(endpoints: Endpoints, aws: Path) -> None:
+def test_an_expired_token_is_reported_as_expired(endpoints: Endpoints, aws: Path) -> None:
     with FaultProxy(endpoints["s3"]).running() as proxy:
         expiring(proxy)
         aws.write_text(keys("old"))
@@ -95,7 +95,7 @@ def test_a_token_that_has_ended_is_called_that(endpoints: Endpoints, aws: Path) 
         assert len(clock.slept) == 1
 
 
-def test_a_containers_credentials_may_come_late(
+def test_container_credentials_may_become_available_late(
     endpoints: Endpoints, aws: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     del aws
@@ -127,7 +127,7 @@ def test_a_containers_credentials_may_come_late(
 @pytest.mark.parametrize(
     ("options", "scope"), [("", "devstorage.read_write"), ("&retain=1d", "devstorage.full_control")]
 )
-def test_google_is_asked_for_the_right_to_retain_where_that_is_wanted(
+def test_the_gcs_retention_privilege_is_requested_when_needed(
     endpoints: Endpoints, tmp_path: Path, options: str, scope: str
 ) -> None:
     asked: list[str] = []
@@ -156,7 +156,7 @@ def test_google_is_asked_for_the_right_to_retain_where_that_is_wanted(
     ("fails", "is_in_kubernetes", "waits"),
     [(0, True, 0), (3, True, 3), (9, True, 4), (1, False, 0)],
 )
-def test_googles_credentials_may_come_late_in_kubernetes(
+def test_gcs_credentials_may_become_available_late_in_kubernetes(
     monkeypatch: pytest.MonkeyPatch, fails: int, is_in_kubernetes: bool, waits: int
 ) -> None:
     left = [fails]

@@ -1,4 +1,4 @@
-"""Services whose certificate a private CA has signed."""
+"""Test cloud services whose certificate is signed by a private CA."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def encrypted(upstream: str, authority: Path) -> Iterator[FaultProxy]:
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
-def test_a_private_ca_is_named_once_for_every_cloud(
+def test_a_private_ca_is_configured_the_same_way_for_every_cloud(
     kind: str, endpoints: Endpoints, authority: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with encrypted(endpoints[kind], authority) as proxy:
@@ -88,12 +88,12 @@ def test_a_private_ca_is_named_once_for_every_cloud(
             assert storage.read("x") == b"1"
 
 
-def test_a_ca_that_is_not_there_is_told() -> None:
+def test_a_missing_ca_file_is_reported() -> None:
     with pytest.raises(UsageError, match="/none in the option ca does not exist"):
         open_storage(parse_storage("s3://bucket/p?ca=/none"))
 
 
-def test_a_key_of_ones_own_goes_with_all_that_has_content_at_azure(
+def test_azure_content_requests_carry_the_customer_key(
     endpoints: Endpoints, authority: Path, tmp_path: Path
 ) -> None:
     with encrypted(endpoints["azblob"], authority) as proxy:

@@ -1,4 +1,4 @@
-"""What is kept from deletion: by the URL's wish, by the bucket's own, and where neither can be."""
+"""Test deletion protection that the URL or the bucket sets, and buckets that do not support it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def days_kept(storage: Storage, name: str) -> float:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", some("compliance", soak=("governance",)))
-def test_what_is_to_be_kept_cannot_be_deleted(
+def test_a_retained_object_cannot_be_deleted(
     endpoints: Endpoints, kind: str, mode: str, tmp_path: Path
 ) -> None:
     options = f"&retain=30d&retain-mode={mode}&chunk-size={CHUNK}"
@@ -81,7 +81,7 @@ def test_a_version_that_object_lock_keeps_cannot_be_deleted(endpoints: Endpoints
             s3.delete_object(Bucket="with-lock", Key="lock/meta", VersionId=version)
 
 
-def test_what_is_kept_longer_already_stays_so(endpoints: Endpoints, kind: str) -> None:
+def test_a_longer_existing_retention_is_preserved(endpoints: Endpoints, kind: str) -> None:
     prefix = uuid4().hex
     with keeping(kind, endpoints[kind]) as url:
         with opened(url(prefix, "&retain=30d")) as storage:
@@ -91,7 +91,7 @@ def test_what_is_kept_longer_already_stays_so(endpoints: Endpoints, kind: str) -
             assert days_kept(storage, "meta") == pytest.approx(40, abs=0.01)
 
 
-def test_a_bucket_that_cannot_keep_anything_is_told_before_anything_is_written(
+def test_a_bucket_without_retention_support_is_reported_before_writing(
     endpoints: Endpoints, kind: str
 ) -> None:
     with FaultProxy(endpoints[kind]).running() as proxy:
@@ -113,7 +113,7 @@ def test_a_bucket_that_cannot_keep_anything_is_told_before_anything_is_written(
         ("azblob", b"<Error><Code>AuthorizationFailure</Code><Message>no</Message></Error>"),
     ],
 )
-def test_a_bucket_that_may_not_be_asked_is_told(kind: str, body: bytes) -> None:
+def test_a_denied_query_of_bucket_settings_is_reported(kind: str, body: bytes) -> None:
     content_type = "application/json" if kind == "gcs" else "application/xml"
     with (
         answering(403, body, content_type) as endpoint,
@@ -123,7 +123,7 @@ def test_a_bucket_that_may_not_be_asked_is_told(kind: str, body: bytes) -> None:
         storage.create("lock", b"1")
 
 
-def test_a_bucket_of_s3_that_locks_everything_can_be_written_to(
+def test_an_s3_bucket_that_locks_every_object_is_writable(
     endpoints: Endpoints, tmp_path: Path
 ) -> None:
     s3 = s3_client(endpoints["s3"])
@@ -155,7 +155,9 @@ def test_a_bucket_of_s3_that_locks_everything_can_be_written_to(
 
 
 @pytest.mark.parametrize("options", ["", "&retain=30d"])
-def test_a_bucket_that_lets_no_lock_go_is_told(endpoints: Endpoints, options: str) -> None:
+def test_a_bucket_that_prevents_releasing_repository_locks_is_reported(
+    endpoints: Endpoints, options: str
+) -> None:
     match = r"lock cannot be .* own .*; remove the policy or hold, .* retain=30d"
     gcs = GcsKeeper(endpoints["gcs"])
     gcs.bucket = {"retentionPolicy": {"retentionPeriod": "604800"}}
@@ -180,6 +182,6 @@ def test_a_bucket_that_lets_no_lock_go_is_told(endpoints: Endpoints, options: st
         ("retain-mode=compliance", "retain-mode requires the option retain"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(kind: str, options: str, match: str) -> None:
+def test_invalid_retention_options_are_refused(kind: str, options: str, match: str) -> None:
     with pytest.raises(UsageError, match=match):
         opened(url_of(kind, "http://127.0.0.1:1", "a", f"&{options}"))

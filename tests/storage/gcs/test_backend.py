@@ -67,7 +67,7 @@ def is_chunk(number: int) -> Callable[[Request], bool]:
 
 @pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.CUT_REQUEST, Fault.LOST_ANSWER])
 @pytest.mark.parametrize("chunk", [0, 2, 4])
-def test_an_upload_that_is_cut_goes_on_where_it_was(
+def test_an_interrupted_upload_resumes_at_its_offset(
     storage: GcsStorage, proxy: FaultProxy, tmp_path: Path, fault: Fault, chunk: int
 ) -> None:
     content = os.urandom(4 * CHUNK + 999)
@@ -88,7 +88,7 @@ def test_an_upload_that_is_cut_goes_on_where_it_was(
     assert proxy.requests["POST"] == 1
 
 
-def test_a_failure_without_progress_says_so(
+def test_a_failure_without_progress_is_marked_as_such(
     storage: GcsStorage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     path = file_of(tmp_path, bytes(3 * CHUNK))
@@ -101,7 +101,7 @@ def test_a_failure_without_progress_says_so(
     assert progressed == [True, False, False]
 
 
-def test_an_upload_that_the_service_forgot_begins_anew(
+def test_an_upload_that_the_service_lost_restarts(
     storage: GcsStorage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     path = file_of(tmp_path, bytes(2 * CHUNK))
@@ -131,7 +131,7 @@ def test_a_file_that_was_replaced_between_tries_is_sent_from_its_start(
 
 @pytest.mark.parametrize("checks_hash", [True, False])
 @pytest.mark.parametrize("size", [CHUNK - 1, 2 * CHUNK + 1])
-def test_a_file_damaged_on_its_way_is_never_left_and_is_sent_again(
+def test_a_corrupt_upload_is_not_kept_and_is_sent_again(
     server: str, tmp_path: Path, size: int, checks_hash: bool
 ) -> None:
     sessions = GcsSessions(checks_hash=checks_hash)
@@ -147,7 +147,7 @@ def test_a_file_damaged_on_its_way_is_never_left_and_is_sent_again(
         assert storage.read("x") == content
 
 
-def test_content_damaged_on_its_way_back_is_noticed(storage: GcsStorage, proxy: FaultProxy) -> None:
+def test_a_corrupt_download_is_detected(storage: GcsStorage, proxy: FaultProxy) -> None:
     storage.write("x", b"content")
     proxy.plan = first(Fault.DAMAGED_ANSWER, 2, lambda request: "alt=media" in request.target)
     with pytest.raises(TransientError, match="corrupted during download"):
@@ -161,7 +161,7 @@ def test_content_damaged_on_its_way_back_is_noticed(storage: GcsStorage, proxy: 
 
 
 @pytest.mark.parametrize("size", [10, 2 * CHUNK + 1])
-def test_no_writer_replaces_what_another_wrote_meanwhile(
+def test_a_writer_does_not_overwrite_a_concurrent_write(
     storage: GcsStorage, proxy: FaultProxy, tmp_path: Path, size: int
 ) -> None:
     storage.write("x", b"old")
@@ -183,7 +183,7 @@ def test_no_writer_replaces_what_another_wrote_meanwhile(
     assert path.exists()
 
 
-def test_a_precondition_that_our_own_lost_answer_broke_is_no_failure(
+def test_a_precondition_failure_caused_by_a_lost_response_is_ignored(
     storage: GcsStorage, proxy: FaultProxy
 ) -> None:
     done: list[bool] = []
@@ -206,7 +206,7 @@ def test_a_reader_stays_with_the_version_it_opened(storage: GcsStorage) -> None:
             reader.read_at(0, 5)
 
 
-def test_listings_go_page_by_page_and_are_taken_up_again(
+def test_listings_are_paginated_and_can_resume(
     proxy: FaultProxy, storage: GcsStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = [f"a/{number}" for number in range(7)]
@@ -222,7 +222,9 @@ def test_listings_go_page_by_page_and_are_taken_up_again(
     assert storage.list_folders() == ("a",)
 
 
-def test_options_are_sent_and_the_class_with_data_files(proxy: FaultProxy, tmp_path: Path) -> None:
+def test_options_are_sent_and_the_storage_class_applies_to_data_files(
+    proxy: FaultProxy, tmp_path: Path
+) -> None:
     seen: list[Request] = []
     proxy.plan = seen.append
     with open_gcs(proxy, "&storage-class=NEARLINE&predefined-acl=private") as storage:
@@ -255,7 +257,7 @@ def test_memory_is_bounded_by_the_chunk_not_the_file(server: str, tmp_path: Path
     assert peak < 6 << 20
 
 
-def test_uploads_hold_to_the_rate_within_a_file(
+def test_uploads_obey_the_rate_limit_within_a_file(
     proxy: FaultProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken: list[int] = []
@@ -286,7 +288,7 @@ def test_many_threads_share_a_storage(storage: GcsStorage, tmp_path: Path) -> No
     assert {name: storage.read(name) for name in contents} == contents
 
 
-def test_uploads_that_were_given_up_are_cancelled(
+def test_abandoned_uploads_are_cancelled(
     storage: GcsStorage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     proxy.plan = first(Fault.STATUS_503, 1, is_chunk(1))
@@ -299,7 +301,7 @@ def test_uploads_that_were_given_up_are_cancelled(
 # What goes wrong at the start: each is one clear line within half a minute.
 
 
-def test_a_create_whose_answer_was_lost_is_a_success(proxy: FaultProxy) -> None:
+def test_a_create_whose_response_was_lost_succeeds(proxy: FaultProxy) -> None:
     storage, clock = retrying(f"gcs://bucket/{uuid4().hex}?endpoint={proxy.endpoint}")
     proxy.plan = first(Fault.LOST_ANSWER, 1, lambda request: request.method == "POST")
     storage.create("claim", b"mine")

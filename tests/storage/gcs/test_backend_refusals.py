@@ -1,4 +1,4 @@
-"""What GCS refuses is told in one line: buckets, credentials, rights, endpoints, options."""
+"""Test the one-line errors for GCS buckets, credentials, privileges, endpoints and options."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def proxy(server: str) -> Iterator[FaultProxy]:
         yield proxy
 
 
-def test_a_wrong_bucket_is_told(server: str) -> None:
+def test_a_wrong_bucket_is_reported(server: str) -> None:
     storage, clock = retrying(f"gcs://bukket/p?endpoint={server}")
     refused(storage, r"gcs://bukket/p.*no such bucket, status 404.*check the bucket's name")
     assert clock.slept == []
@@ -50,7 +50,9 @@ def test_a_wrong_bucket_is_told(server: str) -> None:
         (403, "permission denied, status 403: p is not allowed.*check that these credentials may"),
     ],
 )
-def test_refused_credentials_and_rights_are_told(status: int, match: str, server: str) -> None:
+def test_rejected_credentials_and_missing_privileges_are_reported(
+    status: int, match: str, server: str
+) -> None:
     body = json.dumps({"error": {"code": status, "message": "p is not\nallowed"}}).encode()
     with answering(status, body) as endpoint:
         storage, clock = retrying(f"gcs://bucket/p?endpoint={endpoint}")
@@ -61,7 +63,7 @@ def test_refused_credentials_and_rights_are_told(status: int, match: str, server
 
 
 @pytest.mark.parametrize("body", [b"[" * 200_000, b'{"a":' * 200_000])
-def test_answers_that_are_nested_without_end_are_damaged(body: bytes, tmp_path: Path) -> None:
+def test_excessively_nested_responses_are_treated_as_corrupt(body: bytes, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(bytes(CHUNK * 2))
     with answering(200, body) as endpoint:
@@ -80,14 +82,14 @@ def test_answers_that_are_nested_without_end_are_damaged(body: bytes, tmp_path: 
             storage.stat("report")
 
 
-def test_an_endpoint_that_does_not_answer_is_told(server: str) -> None:
+def test_an_endpoint_that_does_not_answer_is_reported(server: str) -> None:
     storage, clock = retrying(f"gcs://bucket/p?endpoint=http://127.0.0.1:{free_port()}")
     refused(storage, r"127.0.0.1:\d+: connection refused\); check the endpoint.*gave up after")
     assert 10 < clock.slept[0] + sum(clock.slept[1:6]) < 30
 
 
 @pytest.mark.thorough
-def test_an_endpoint_that_stalls_is_told(proxy: FaultProxy) -> None:
+def test_an_endpoint_that_stalls_is_reported(proxy: FaultProxy) -> None:
     proxy.plan = first(Fault.STALL, 1000, lambda request: True)
     url = f"gcs://bucket/p?endpoint={proxy.endpoint}&timeout=0.05"
     storage, _ = retrying(url)
@@ -95,13 +97,13 @@ def test_an_endpoint_that_stalls_is_told(proxy: FaultProxy) -> None:
         storage.stat("x")
 
 
-def test_an_unknown_host_is_told() -> None:
+def test_an_unknown_host_is_reported() -> None:
     storage, _ = retrying("gcs://bucket/p?endpoint=http://nowhere.invalid")
     with pytest.raises(StorageError, match=r"nowhere.invalid: host name not found\); check"):
         storage.stat("x")
 
 
-def test_missing_credentials_are_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_credentials_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("CLOUDSDK_CONFIG", str(tmp_path))
     monkeypatch.setenv("NO_GCE_CHECK", "true")
@@ -112,7 +114,7 @@ def test_missing_credentials_are_told(monkeypatch: pytest.MonkeyPatch, tmp_path:
 
 
 @pytest.mark.parametrize("content", [None, b"", b"{}", b'{"type": "service_account"}', b"\xff"])
-def test_a_credentials_file_that_cannot_be_used_is_told(
+def test_a_credentials_file_that_cannot_be_used_is_reported(
     tmp_path: Path, content: bytes | None
 ) -> None:
     path = tmp_path / "HIDDEN.json"
@@ -136,7 +138,7 @@ def test_a_credentials_file_that_cannot_be_used_is_told(
         ("endpoint=http://u:HIDDEN@host", "endpoint must be"),
     ],
 )
-def test_options_that_cannot_be_meant_are_refused(option: str, match: str) -> None:
+def test_invalid_options_are_refused(option: str, match: str) -> None:
     with pytest.raises(UsageError, match=match) as e:
         open_storage(parse_storage(f"gcs://bucket?{option}"))
     assert "HIDDEN" not in str(e.value)

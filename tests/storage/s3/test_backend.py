@@ -73,7 +73,7 @@ def is_completion(request: Request) -> bool:
 @pytest.mark.parametrize(
     "fault", [Fault.STATUS_503, Fault.CUT_REQUEST, Fault.LOST_ANSWER, Fault.DAMAGED_REQUEST]
 )
-def test_an_upload_that_is_cut_goes_on_with_the_part_it_was_at(
+def test_an_interrupted_upload_resumes_at_its_current_part(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path, fault: Fault
 ) -> None:
     content = os.urandom(2 * CHUNK + 99)
@@ -91,7 +91,7 @@ def test_an_upload_that_is_cut_goes_on_with_the_part_it_was_at(
 
 
 @pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.LOST_ANSWER, Fault.CUT_ANSWER])
-def test_a_completion_without_an_answer_is_found_out(
+def test_a_completion_whose_response_was_lost_is_detected(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path, fault: Fault
 ) -> None:
     content = os.urandom(CHUNK + 99)
@@ -105,7 +105,7 @@ def test_a_completion_without_an_answer_is_found_out(
 
 
 @pytest.mark.parametrize("was_made", [True, False])
-def test_an_upload_that_the_service_forgot_is_looked_for_before_it_begins_anew(
+def test_a_lost_upload_is_checked_for_completion_before_it_restarts(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path, was_made: bool
 ) -> None:
     content = os.urandom(CHUNK + 99)
@@ -134,7 +134,7 @@ def test_an_upload_that_the_service_forgot_is_looked_for_before_it_begins_anew(
     assert storage.read("x") == content
 
 
-def test_content_of_many_parts_damaged_on_its_way_back_is_noticed(
+def test_a_corrupt_download_of_a_multipart_object_is_detected(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     content = os.urandom(CHUNK + 99)
@@ -146,7 +146,7 @@ def test_content_of_many_parts_damaged_on_its_way_back_is_noticed(
 
 
 @pytest.mark.parametrize("exclusive", [True, False])
-def test_content_damaged_on_its_way_is_noticed_and_can_be_sent_again(
+def test_a_corrupt_transfer_is_detected_and_can_be_retried(
     storage: S3Storage, proxy: FaultProxy, exclusive: bool
 ) -> None:
     storage.create("lock", b"")  # looks at what the service can do
@@ -162,7 +162,7 @@ def test_content_damaged_on_its_way_is_noticed_and_can_be_sent_again(
     assert storage.read("x") == b"content"
 
 
-def test_a_create_whose_answer_was_lost_is_a_success(storage: S3Storage, proxy: FaultProxy) -> None:
+def test_a_create_whose_response_was_lost_succeeds(storage: S3Storage, proxy: FaultProxy) -> None:
     clock = Clock()
     retrying = RetryStorage(storage, clock=clock, sleep=clock.sleep)
     proxy.plan = first(Fault.LOST_ANSWER, 1, lambda request: request.method == "PUT")
@@ -193,7 +193,7 @@ def test_a_reader_stays_with_the_version_it_opened(storage: S3Storage) -> None:
             reader.read_at(0, 5)
 
 
-def test_listings_go_page_by_page_and_are_taken_up_again(
+def test_listings_are_paginated_and_can_resume(
     proxy: FaultProxy, storage: S3Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = [f"a/{number}" for number in range(7)]
@@ -209,7 +209,9 @@ def test_listings_go_page_by_page_and_are_taken_up_again(
     assert storage.list_folders() == ("a",)
 
 
-def test_options_are_sent_and_the_class_with_data_files(proxy: FaultProxy, tmp_path: Path) -> None:
+def test_options_are_sent_and_the_storage_class_applies_to_data_files(
+    proxy: FaultProxy, tmp_path: Path
+) -> None:
     seen: list[Request] = []
     proxy.plan = seen.append
     with open_s3(proxy, "&storage-class=STANDARD_IA&acl=private&sse=AES256") as storage:
@@ -225,7 +227,7 @@ def test_options_are_sent_and_the_class_with_data_files(proxy: FaultProxy, tmp_p
     assert classes == [None, "STANDARD_IA", "STANDARD_IA"]
 
 
-def test_claims_that_killed_runs_left_go_after_a_day(
+def test_markers_left_by_killed_runs_are_removed_after_a_day(
     storage: S3Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage.put_mark(f"{TEMPORARY_PREFIX}claim-1")
@@ -238,7 +240,7 @@ def test_claims_that_killed_runs_left_go_after_a_day(
     assert storage.marks("") == [("x", pytest.approx(now, abs=60))]
 
 
-def test_uploads_that_were_given_up_are_aborted(
+def test_abandoned_uploads_are_aborted(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path
 ) -> None:
     for end in (storage.close, lambda: storage.discard_staging("b")):
@@ -256,7 +258,7 @@ def unfinished(storage: S3Storage) -> list[str]:
     return [upload["Key"] for upload in found.get("Uploads", ())]
 
 
-def test_uploads_hold_to_the_rate_within_a_file(
+def test_uploads_obey_the_rate_limit_within_a_file(
     proxy: FaultProxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken: list[int] = []
@@ -285,7 +287,7 @@ def test_many_threads_share_a_storage(storage: S3Storage, tmp_path: Path) -> Non
     assert {name: storage.read(name) for name in contents} == contents
 
 
-def test_checksums_are_believed_only_where_they_tell_of_the_whole() -> None:
+def test_checksums_are_used_only_if_they_cover_the_entire_object() -> None:
     crc = encoded_crc32c(b"123456789")
     assert crc == "4waSgw=="
     one = {"ETag": '"x"', "ChecksumCRC32C": crc}

@@ -1,4 +1,4 @@
-"""S3 under a role: the credentials found serve to ask for the role's, which are renewed in time."""
+"""Test S3 access with an assumed IAM role, including the renewal of the role's credentials."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def is_about_role(request: Request) -> bool:
 
 
 @pytest.mark.thorough
-def test_objects_are_asked_for_with_the_credentials_of_the_role(proxy: FaultProxy) -> None:
+def test_objects_are_requested_with_the_role_credentials(proxy: FaultProxy) -> None:
     seen: list[Request] = []
     proxy.plan = seen.append
     with open_s3(proxy) as storage:
@@ -76,7 +76,7 @@ def expiring(proxy: FaultProxy, after: timedelta) -> list[Request]:
     return asked
 
 
-def test_credentials_that_are_about_to_end_are_renewed(proxy: FaultProxy) -> None:
+def test_credentials_that_are_about_to_expire_are_renewed(proxy: FaultProxy) -> None:
     asked = expiring(proxy, timedelta(minutes=5))
     with open_s3(proxy) as storage:
         storage.write("x", b"1")
@@ -85,7 +85,7 @@ def test_credentials_that_are_about_to_end_are_renewed(proxy: FaultProxy) -> Non
         assert len(asked) > before
 
 
-def test_credentials_that_came_too_late_are_told(proxy: FaultProxy) -> None:
+def test_credentials_that_arrive_too_late_are_reported(proxy: FaultProxy) -> None:
     expiring(proxy, timedelta(minutes=-5))
     with (
         open_s3(proxy) as storage,
@@ -95,7 +95,9 @@ def test_credentials_that_came_too_late_are_told(proxy: FaultProxy) -> None:
 
 
 @pytest.mark.parametrize("status", [403, 404])
-def test_a_refused_role_is_told_and_is_no_missing_object(proxy: FaultProxy, status: int) -> None:
+def test_a_refused_role_is_reported_and_not_as_a_missing_object(
+    proxy: FaultProxy, status: int
+) -> None:
     body = (
         b"<ErrorResponse><Error><Type>Sender</Type><Code>AccessDenied</Code><Message>not "
         b"authorized to perform: sts:AssumeRole</Message></Error></ErrorResponse>"
@@ -111,7 +113,7 @@ def test_a_refused_role_is_told_and_is_no_missing_object(proxy: FaultProxy, stat
     assert not isinstance(e.value, TransientError)
 
 
-def test_a_busy_token_service_is_asked_again(proxy: FaultProxy) -> None:
+def test_a_busy_token_service_is_retried(proxy: FaultProxy) -> None:
     proxy.plan = first(Fault.STATUS_503, 1, is_about_role)
     with open_s3(proxy) as storage:
         with pytest.raises(TransientError, match="the role cannot be assumed"):

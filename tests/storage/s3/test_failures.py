@@ -1,4 +1,4 @@
-"""What S3 refuses is told in one line: buckets, credentials, rights, endpoints, options."""
+"""Test the one-line errors for S3 buckets, credentials, privileges, endpoints and options."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def proxy(server: str) -> Iterator[FaultProxy]:
 
 
 @pytest.mark.thorough
-def test_a_wrong_bucket_is_told(server: str) -> None:
+def test_a_wrong_bucket_is_reported(server: str) -> None:
     storage, clock = retrying(f"s3://bukket/p?endpoint={server}&{KEYS}")
     refused(storage, r"s3://bukket/p.*no such bucket, status 404: NoSuchBucket.*check the bucket")
     assert clock.slept == []
@@ -56,7 +56,9 @@ def test_a_wrong_bucket_is_told(server: str) -> None:
         (501, "NotImplemented", "status 501.*use another endpoint"),
     ],
 )
-def test_refused_credentials_and_rights_are_told(status: int, code: str, match: str) -> None:
+def test_rejected_credentials_and_missing_privileges_are_reported(
+    status: int, code: str, match: str
+) -> None:
     body = f"<Error><Code>{code}</Code><Message>No\nway</Message></Error>".encode()
     with answering(status, body, "application/xml") as endpoint:
         storage, clock = retrying(f"s3://bucket/p?endpoint={endpoint}&{KEYS}")
@@ -66,7 +68,7 @@ def test_refused_credentials_and_rights_are_told(status: int, code: str, match: 
 
 @pytest.mark.parametrize("status", [301, 302, 307])
 @pytest.mark.parametrize("code", ["", "PermanentRedirect", "TemporaryRedirect"])
-def test_an_endpoint_that_redirects_for_ever_is_told(status: int, code: str) -> None:
+def test_an_endpoint_that_redirects_for_ever_is_reported(status: int, code: str) -> None:
     body = f"<Error><Code>{code}</Code><Message>on</Message></Error>".encode() if code else b""
     with answering(status, body, "application/xml") as endpoint:
         storage, clock = retrying(f"s3://bucket/p?endpoint={endpoint}&{KEYS}")
@@ -77,7 +79,7 @@ def test_an_endpoint_that_redirects_for_ever_is_told(status: int, code: str) -> 
 
 
 @pytest.mark.parametrize("code", ["SlowDown", "RequestTimeout", "BadDigest"])
-def test_what_may_pass_is_tried_again(code: str) -> None:
+def test_transient_errors_are_retried(code: str) -> None:
     body = f"<Error><Code>{code}</Code></Error>".encode()
     with answering(400, body, "application/xml") as endpoint:
         storage, clock = retrying(f"s3://bucket/p?endpoint={endpoint}&{KEYS}")
@@ -86,7 +88,7 @@ def test_what_may_pass_is_tried_again(code: str) -> None:
     assert len(clock.slept) >= 5
 
 
-def test_an_endpoint_that_does_not_answer_is_told() -> None:
+def test_an_endpoint_that_does_not_answer_is_reported() -> None:
     storage, clock = retrying(f"s3://bucket/p?endpoint=http://127.0.0.1:{free_port()}&{KEYS}")
     with pytest.raises(StorageError, match=r"127.0.0.1:\d+: connection refused\); check.*gave up"):
         list(storage.list())
@@ -94,14 +96,14 @@ def test_an_endpoint_that_does_not_answer_is_told() -> None:
 
 
 @pytest.mark.thorough
-def test_an_endpoint_that_stalls_is_told(proxy: FaultProxy) -> None:
+def test_an_endpoint_that_stalls_is_reported(proxy: FaultProxy) -> None:
     proxy.plan = first(Fault.STALL, 1000, lambda request: True)
     storage, _ = retrying(f"s3://bucket/p?endpoint={proxy.endpoint}&{KEYS}&timeout=0.05")
     with pytest.raises(StorageError, match=r"timed out\); check the endpoint"):
         storage.stat("x")
 
 
-def test_an_unknown_host_is_told() -> None:
+def test_an_unknown_host_is_reported() -> None:
     storage, _ = retrying(f"s3://bucket/p?endpoint=http://nowhere.invalid&{KEYS}")
     with pytest.raises(StorageError, match=r"nowhere.invalid: host name not found\); check"):
         storage.stat("x")
@@ -116,7 +118,7 @@ def no_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_environment")
-def test_missing_credentials_are_told(server: str) -> None:
+def test_missing_credentials_are_reported(server: str) -> None:
     storage, clock = retrying(f"s3://bucket/p?endpoint={server}")
     refused(storage, "there are no credentials.*AWS_ACCESS_KEY_ID")
     assert clock.slept == []
@@ -152,7 +154,7 @@ def test_credentials_come_from_the_environment_or_a_profile(
         ("chunk-size=0", UsageError, "chunk-size must be"),
     ],
 )
-def test_options_that_cannot_be_meant_are_refused(
+def test_invalid_options_are_refused(
     options: str, error: type[StorageError] | type[UsageError], match: str
 ) -> None:
     with pytest.raises(error, match=match) as e:
@@ -179,7 +181,7 @@ class SentError(Exception):
         ("&endpoint=https://a.example&force-path-style=false", "https://bucket.a.example/x"),
     ],
 )
-def test_buckets_are_addressed_as_their_service_wants(options: str, address: str) -> None:
+def test_the_bucket_addressing_style_matches_the_service(options: str, address: str) -> None:
     def stop(request: AWSPreparedRequest, **_: object) -> None:
         raise SentError(request.url)
 

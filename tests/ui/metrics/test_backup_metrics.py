@@ -1,4 +1,4 @@
-"""What a run's metrics say, read by prometheus-client's own parser, and by promtool where it is."""
+"""Test a backup's metrics by parsing them with prometheus-client, and promtool if installed."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "bkctl.prom"
 
 
-def test_a_run_is_measured_by_phase_and_family(path: Path) -> None:
+def test_metrics_are_labelled_by_phase_and_column_family(path: Path) -> None:
     samples = a_run(path, a_report(), 0, 1000)
     for phase, seconds in (("snapshot", 0.25), ("scan", 0.02), ("save", 4000)):
         assert value(samples, "range_duration_seconds_count", type=phase) == 1
@@ -100,7 +100,7 @@ def test_raw_scans_have_their_own_name(path: Path) -> None:
     assert value(samples, "range_duration_seconds_count", type="raw_scan") == 1
 
 
-def test_a_success_is_told(path: Path) -> None:
+def test_a_successful_run_is_recorded(path: Path) -> None:
     samples = a_run(path, a_report(), 0, 1000.5)
     assert value(samples, "last_run_status") == value(samples, "runs_total", status="ok") == 1
     assert value(samples, "last_run_timestamp_seconds") == 1000.5
@@ -117,7 +117,7 @@ def test_a_success_is_told(path: Path) -> None:
     assert all(value(samples, "error_counter", error=kind) == 0 for kind in KINDS)
 
 
-def test_data_is_as_old_as_what_is_complete(path: Path) -> None:
+def test_the_data_timestamp_is_the_recovery_point(path: Path) -> None:
     """An older copy of a store has none of today, whatever its backup's end is called."""
     a_run(path, structs.replace(a_report(), complete_through=5 << 18), 0, 1000)
     for through, told in ((9000 << 18, 9), (0, 9)):
@@ -142,7 +142,7 @@ def test_a_failure_keeps_the_last_success(path: Path) -> None:
     assert value(samples, "error_counter", error="other") == 1
 
 
-def test_counters_and_histograms_go_on_and_series_never_vanish(path: Path) -> None:
+def test_counters_and_histograms_accumulate_and_keep_their_series(path: Path) -> None:
     a_run(path, a_report(), 0, 1000)
     a_run(path, a_report(), 0, 2000)
     samples = read_samples(path)
@@ -163,7 +163,7 @@ def test_counters_and_histograms_go_on_and_series_never_vanish(path: Path) -> No
             assert after[key] == samples[key], key
 
 
-def test_a_histogram_of_other_buckets_is_not_gone_on_from(path: Path) -> None:
+def test_a_histogram_restarts_if_its_buckets_changed(path: Path) -> None:
     a_run(path, a_report(), 0, 1000)
     text = path.read_text().replace('type="scan",le="0.02"', 'type="scan",le="0.03"')
     path.write_text(text.replace('le="0.02",type="scan"', 'le="0.03",type="scan"'))
@@ -193,7 +193,7 @@ def test_every_kind_of_error_is_documented() -> None:
     assert set(re.findall(r"`(\w+)`", row)) >= KINDS
 
 
-def test_the_types_in_the_file_are_those_of_the_families(path: Path) -> None:
+def test_metric_types_in_the_file_match_their_definitions(path: Path) -> None:
     a_run(path, a_report(), 0, 1000)
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", path.read_text(), re.M))
     assert types == {
@@ -207,7 +207,7 @@ def test_the_types_in_the_file_are_those_of_the_families(path: Path) -> None:
         assert family.samples, family.name
 
 
-def test_promtool_reads_it(path: Path) -> None:
+def test_promtool_accepts_the_metrics(path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not installed (Debian's prometheus)")

@@ -14,7 +14,7 @@ from bkctl.ui.metrics.metrics_file import check_metrics_file, read_samples, writ
 NO_ROOT = pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 
 
-def test_the_file_is_replaced_in_one_step_and_readable_by_all(tmp_path: Path) -> None:
+def test_the_file_is_replaced_atomically_and_readable_by_all(tmp_path: Path) -> None:
     path = tmp_path / "bkctl.prom"
     path.write_text("old 1\n")
     path.chmod(0o600)
@@ -30,7 +30,7 @@ def test_the_file_is_replaced_in_one_step_and_readable_by_all(tmp_path: Path) ->
     assert os.listdir(tmp_path) == ["bkctl.prom"]
 
 
-def test_a_link_stays_a_link(tmp_path: Path) -> None:
+def test_writing_preserves_a_symbolic_link(tmp_path: Path) -> None:
     real = tmp_path / "real"
     real.mkdir()
     (tmp_path / "bkctl.prom").symlink_to(real / "bkctl.prom")
@@ -39,7 +39,7 @@ def test_a_link_stays_a_link(tmp_path: Path) -> None:
     assert os.listdir(real) == ["bkctl.prom"]
 
 
-def test_checking_leaves_everything_as_it_is(tmp_path: Path) -> None:
+def test_checking_the_path_changes_no_files(tmp_path: Path) -> None:
     path = tmp_path / "bkctl.prom"
     check_metrics_file(path)
     assert os.listdir(tmp_path) == []
@@ -57,7 +57,7 @@ def test_checking_leaves_everything_as_it_is(tmp_path: Path) -> None:
         ("pipe", "not a regular file"),
     ],
 )
-def test_what_cannot_be_written_is_refused_with_the_reason(
+def test_an_unwritable_path_is_refused_with_the_reason(
     place: str, reason: str, tmp_path: Path
 ) -> None:
     (tmp_path / "file").touch()
@@ -81,7 +81,7 @@ def test_a_directory_without_permission_is_refused(tmp_path: Path) -> None:
         check_metrics_file(tmp_path / "bkctl.prom")
 
 
-def test_a_missing_file_says_nothing(tmp_path: Path) -> None:
+def test_a_missing_file_has_no_samples(tmp_path: Path) -> None:
     assert read_samples(tmp_path / "none") == {}
 
 
@@ -95,14 +95,14 @@ def test_samples_are_read_by_name_and_labels(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "data", [b"{", b"a", b"a b\n", b'a{x="1} 2\n', b"\xff\xfe 1\n", b"a NaN\n", b"a -1\n"]
 )
-def test_damage_is_one_clear_error(data: bytes, tmp_path: Path) -> None:
+def test_a_corrupt_file_raises_a_clear_error(data: bytes, tmp_path: Path) -> None:
     path = tmp_path / "m.prom"
     path.write_bytes(data)
     with pytest.raises(CorruptionError, match=r"m\.prom: "):
         read_samples(path)
 
 
-def test_a_file_of_any_size_costs_little(tmp_path: Path) -> None:
+def test_an_oversized_file_is_refused_cheaply(tmp_path: Path) -> None:
     path = tmp_path / "m.prom"
     with path.open("wb") as file:
         file.truncate(1 << 40)
@@ -123,7 +123,7 @@ c_total 2
 @given(st.one_of(st.binary(max_size=60), st.text(max_size=60).map(str.encode)), st.data())
 @example(b"# HELP\n", None)
 @example(b"# TYPE a\n", None)
-def test_no_content_is_a_fault_of_the_program(
+def test_arbitrary_content_causes_no_internal_error(
     tmp_path_factory: pytest.TempPathFactory, noise: bytes, data: st.DataObject | None
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "fuzzed.prom"

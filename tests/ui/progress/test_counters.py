@@ -14,7 +14,7 @@ def tally(clock: Clock) -> ProgressCounters:
     return ProgressCounters(clock)
 
 
-def test_counts_ranges_in_work_until_they_end(tally: ProgressCounters) -> None:
+def test_active_ranges_are_counted_until_they_end(tally: ProgressCounters) -> None:
     tally.started(3, None)
     tally.range_started(0, backup_range(1))
     tally.range_started(1, backup_range(2))
@@ -29,7 +29,7 @@ def test_counts_ranges_in_work_until_they_end(tally: ProgressCounters) -> None:
     assert not tally.workers
 
 
-def test_a_failure_of_a_range_never_begun_leaves_the_worker_its_own(
+def test_failure_of_an_unstarted_range_keeps_the_workers_active_range(
     tally: ProgressCounters,
 ) -> None:
     tally.started(2, None)
@@ -38,16 +38,14 @@ def test_a_failure_of_a_range_never_begun_leaves_the_worker_its_own(
     assert list(tally.workers) == [0]
 
 
-def test_unknown_workers_are_no_error(tally: ProgressCounters) -> None:
+def test_unknown_workers_are_tolerated(tally: ProgressCounters) -> None:
     tally.started(1, 10)
     tally.advanced(7, 1, 1)
     tally.range_done(7, 1, 1)
     assert (tally.kvs, tally.done) == (1, 1)
 
 
-def test_time_left_is_unknown_before_anything_has_passed(
-    tally: ProgressCounters, clock: Clock
-) -> None:
+def test_time_left_is_unknown_before_any_progress(tally: ProgressCounters, clock: Clock) -> None:
     tally.started(4, None)
     clock.tick(5)
     assert tally.seconds_left is None
@@ -87,7 +85,9 @@ def test_a_range_that_yields_little_counts_by_its_estimate_once_done(
     assert tally.seconds_left == pytest.approx(10)
 
 
-def test_nothing_is_left_when_all_ranges_have_ended(tally: ProgressCounters, clock: Clock) -> None:
+def test_time_left_is_zero_when_all_ranges_have_ended(
+    tally: ProgressCounters, clock: Clock
+) -> None:
     tally.started(1, 1000)
     clock.tick(10)
     tally.range_started(0, backup_range(1, 1))
@@ -95,7 +95,7 @@ def test_nothing_is_left_when_all_ranges_have_ended(tally: ProgressCounters, clo
     assert tally.seconds_left == 0.0
 
 
-def test_words_say_all_figures(tally: ProgressCounters, clock: Clock) -> None:
+def test_the_summary_line_shows_all_statistics(tally: ProgressCounters, clock: Clock) -> None:
     tally.started(128, None)
     clock.tick(2)
     for number in range(12):

@@ -43,7 +43,7 @@ def run(mode: str) -> None:
     listener.finished()
 
 
-def test_a_run_is_told_range_by_range(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_range_is_logged_as_an_event(capsys: pytest.CaptureFixture[str]) -> None:
     run("auto")
     running, progress, done, failed, last = lines(capsys)
     assert (running["event"], running["ranges"], running["jobs"]) == ("running", 3, 2)
@@ -61,7 +61,7 @@ def test_a_run_is_told_range_by_range(capsys: pytest.CaptureFixture[str]) -> Non
     assert (last["event"], last["ranges_done"], last["ranges_failed"]) == ("progress", 1, 1)
 
 
-def test_without_progress_the_events_stay(capsys: pytest.CaptureFixture[str]) -> None:
+def test_events_are_logged_even_with_progress_off(capsys: pytest.CaptureFixture[str]) -> None:
     run("none")
     assert [line["event"] for line in lines(capsys)] == ["running", "range_done", "range_failed"]
 
@@ -73,7 +73,7 @@ def test_a_live_display_and_json_exclude_each_other() -> None:
         TransferLine("rich")
 
 
-def test_files_on_their_way_are_json_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_file_transfer_progress_is_logged_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     clock = Clock()
     line = TransferLine("auto", clock=clock)
     clock.tick(11)

@@ -26,7 +26,7 @@ def clock() -> Clock:
     return Clock()
 
 
-def test_auto_is_plain_where_no_terminal_is() -> None:
+def test_auto_is_plain_without_a_terminal() -> None:
     assert isinstance(make_listener("auto", io.StringIO()), PlainListener)
 
 
@@ -48,12 +48,12 @@ def test_none_is_silent_and_another_mode_an_error() -> None:
         make_listener("loud")
 
 
-def test_a_closed_stderr_makes_it_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_stderr_disables_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", None)
     assert type(make_listener("auto")) is Listener
 
 
-def test_plain_says_a_line_every_ten_seconds_and_one_at_the_end(clock: Clock) -> None:
+def test_plain_prints_a_line_every_ten_seconds_and_at_the_end(clock: Clock) -> None:
     stream = io.StringIO()
     listener = make_listener("plain", stream, clock=clock)
     listener.started(2, None, 1)
@@ -75,7 +75,9 @@ def test_plain_says_a_line_every_ten_seconds_and_one_at_the_end(clock: Clock) ->
 
 @pytest.mark.parametrize("mode", ["plain", "rich"])
 @pytest.mark.parametrize("says_why", [True, False])
-def test_failures_are_said_at_once_on_one_line(mode: str, says_why: bool, clock: Clock) -> None:
+def test_failures_are_printed_immediately_on_one_line(
+    mode: str, says_why: bool, clock: Clock
+) -> None:
     stream = io.StringIO()
     listener = make_listener(mode, stream, clock=clock, says_why=says_why)
     listener.started(2, None, 1)
@@ -108,7 +110,7 @@ def test_rich_shows_the_run_and_its_workers(clock: Clock) -> None:
     listener.finished()
 
 
-def test_rich_gives_the_terminal_back(clock: Clock) -> None:
+def test_rich_restores_the_terminal(clock: Clock) -> None:
     stream = io.StringIO()
     listener = make_listener("rich", stream, clock=clock)
     before = sys.stderr
@@ -121,9 +123,7 @@ def test_rich_gives_the_terminal_back(clock: Clock) -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_a_stream_that_cannot_be_written_to_is_no_error(
-    mode: str, is_closed: bool, clock: Clock
-) -> None:
+def test_stream_write_errors_are_ignored(mode: str, is_closed: bool, clock: Clock) -> None:
     stream = Broken()
     if is_closed:
         stream.close()

@@ -65,7 +65,7 @@ def test_skipped_regions_are_grouped_by_reason(capsys: pytest.CaptureFixture[str
     assert "  leader is on store 4: 2, 3, 4, 5, 6, 7, 8, 9, 10, 11 and 4 more" in lines
 
 
-def test_a_long_plan_is_aligned_in_portions_and_has_one_head(
+def test_a_long_plan_is_aligned_in_batches_and_has_one_header(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.ui.reports.plans._BATCH_ROWS", 3)
@@ -89,7 +89,7 @@ def test_gaps_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     ]
 
 
-def test_many_gaps_are_cut(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_long_list_of_gaps_is_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     regions = [
         region(number, b"%03d" % (2 * number), b"%03d" % (2 * number + 1))
         for number in range(1, 21)
@@ -97,12 +97,14 @@ def test_many_gaps_are_cut(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown(capsys, *regions)[-1] == "  and 11 more gaps (see --json)"
 
 
-def test_a_plan_of_nothing_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_empty_plan_is_reported_as_empty(capsys: pytest.CaptureFixture[str]) -> None:
     lines = shown(capsys, region(1, b"", b"", THERE))
     assert lines[0] == "total: 0 ranges"
 
 
-def test_unknown_figures_make_totals_lower_bounds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_totals_are_lower_bounds_if_estimates_are_missing(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     known = region(1, b"", b"a")
     unknown = Region(2, encode(b"a"), b"", RegionEpoch(1, 1), (HERE,), HERE)
     assert shown(capsys, known, unknown)[-1] == "total: 2 ranges, over 96.0 MiB, over 1,000 keys"
@@ -124,7 +126,7 @@ def test_problems_show_their_keys_and_reasons(capsys: pytest.CaptureFixture[str]
     assert capsys.readouterr().out == ""
 
 
-def test_why_a_store_is_read_stands_below_where_a_terminal_is_narrow(
+def test_the_selection_reason_is_below_the_row_on_a_narrow_terminal(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     whole = RegionMap.build([region(2, b"", encode(b"k" * 60)), region(4, encode(b"k" * 60), b"")])

@@ -21,7 +21,7 @@ from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
         (Bits(b"1"), {"hex": "31"}, "0x31", "0x31"),
     ],
 )
-def test_values_are_told_apart(
+def test_different_values_are_displayed_differently(
     value: bytes | None, document: object, shown: str, in_line: str
 ) -> None:
     row = {"c": value}
@@ -30,7 +30,7 @@ def test_values_are_told_apart(
     assert row_in_line(row, 80) == f"c={in_line}"
 
 
-def test_a_terminal_has_room_for_rows() -> None:
+def test_rows_are_fitted_to_the_terminal_width() -> None:
     row = {"id": b"7", "note": b"ab" * 5000, "day": b"2026-01-01"}
     lines = list(row_lines(Page(80, False), row, "    "))
     assert max(map(len, lines)) == 80

@@ -26,7 +26,7 @@ def number(value: int) -> bytes:
         (b"t" + number(100) + b"_i\x80", "t100_i_80"),
     ],
 )
-def test_keys_of_tidb_are_named_and_read_back(raw_key: bytes, text: str) -> None:
+def test_tidb_keys_are_formatted_and_parsed_back(raw_key: bytes, text: str) -> None:
     assert describe_key(raw_key) == text
     assert parse_key(text, KeyFormat.HEX) == raw_key
     assert parse_key(text, KeyFormat.TABLE) == raw_key
@@ -38,7 +38,9 @@ def test_keys_of_tidb_are_named_and_read_back(raw_key: bytes, text: str) -> None
     st.integers(-SIGN_BIT, SIGN_BIT - 1),
     st.binary(max_size=12),
 )
-def test_all_keys_of_tables_are_read_back(table: int, mark: bytes, id_: int, tail: bytes) -> None:
+def test_every_formatted_table_key_parses_back(
+    table: int, mark: bytes, id_: int, tail: bytes
+) -> None:
     raw_key = b"t" + number(table) + (mark + number(id_) + tail if mark else b"")
     assert parse_key(describe_key(raw_key), KeyFormat.HEX) == raw_key
 
@@ -54,12 +56,12 @@ def test_unprintable_bytes_are_escaped() -> None:
     assert describe_key(b"a b\\\n\x00\xff") == "a b\\\\\\n\\x00\\xff"
 
 
-def test_a_missing_bound_has_its_word() -> None:
+def test_an_empty_key_is_shown_as_its_placeholder() -> None:
     assert describe_key(b"", "(end)") == "(end)"
 
 
 @given(st.binary(max_size=40))
-def test_escaped_text_is_printable_and_can_be_given_back(raw_key: bytes) -> None:
+def test_escaped_text_is_printable_and_parses_back(raw_key: bytes) -> None:
     text = escape_key(raw_key)
     assert text.isascii()
     assert text.isprintable()

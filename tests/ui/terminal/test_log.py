@@ -21,7 +21,7 @@ def _text_again() -> Iterator[None]:
     log.set_log_file(None)
 
 
-def test_people_get_a_line_with_a_word_of_what_it_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_lines_have_a_prefix_for_their_level(capsys: pytest.CaptureFixture[str]) -> None:
     log.info("notice", "one\nline")
     log.warning("gaps", "two", gaps=2)
     log.error("error", "three", exit_code=1)
@@ -31,7 +31,7 @@ def test_people_get_a_line_with_a_word_of_what_it_is(capsys: pytest.CaptureFixtu
     assert captured.out == ""
 
 
-def test_machines_get_one_object_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_format_logs_one_object_per_line(capsys: pytest.CaptureFixture[str]) -> None:
     log.use(log.LogFormat.JSON)
     before = datetime.now(timezone.utc)
     log.warning("gaps", 'a "quoted"\nline ü\x00', gaps=2, names=["a"])
@@ -51,7 +51,7 @@ def test_machines_get_one_object_a_line(capsys: pytest.CaptureFixture[str]) -> N
 
 @pytest.mark.parametrize("stream", [None, Broken(), io.TextIOWrapper(io.BytesIO(), "ascii")])
 @pytest.mark.parametrize("log_format", log.LogFormat)
-def test_a_stderr_that_takes_nothing_is_no_error(
+def test_an_unwritable_stderr_is_ignored(
     stream: io.TextIOBase | None, log_format: log.LogFormat, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stderr", stream)
@@ -59,7 +59,7 @@ def test_a_stderr_that_takes_nothing_is_no_error(
     log.error("error", "ü")
 
 
-def test_lines_are_kept_in_a_file_with_their_time(
+def test_lines_are_written_to_the_log_file_with_their_time(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "log"
@@ -80,7 +80,7 @@ def test_lines_are_kept_in_a_file_with_their_time(
     assert notice in capsys.readouterr().err
 
 
-def test_a_file_that_takes_no_more_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_full_log_file_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     if not Path("/dev/full").exists():
         pytest.skip("/dev/full is not here")
     log.set_log_file(Path("/dev/full"))

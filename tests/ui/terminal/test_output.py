@@ -19,7 +19,9 @@ def test_json_is_one_document(capsys: pytest.CaptureFixture[str]) -> None:
     assert json.loads(capsys.readouterr().out) == {"keys": [1, None, "ü"]}
 
 
-def test_json_lists_are_one_document_an_entry_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_lists_are_one_document_with_one_entry_per_line(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     rows = [(1, None, 'a "b" ü\n', "%s"), (1 << 64, -2, "", "\x1b")]
     print_json_lists(
         [("all %", OutputRows(("n", "none", "%", 't"'), rows)), ("no", OutputRows(("n",), ()))]
@@ -33,7 +35,7 @@ def test_json_lists_are_one_document_an_entry_a_line(capsys: pytest.CaptureFixtu
     assert len(shown.splitlines()) == 7
 
 
-def test_lists_are_printed_as_they_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_entries_are_printed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     out = io.StringIO()
     monkeypatch.setattr("sys.stdout", out)
     lengths = []
@@ -53,7 +55,7 @@ def test_csv_has_a_header_and_empty_fields_for_none(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().out == 'a,b\n1,\n"x,y",2\n'
 
 
-def test_a_page_is_plain_and_unlimited_off_a_terminal(
+def test_output_has_no_styles_or_width_limit_without_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("COLUMNS", raising=False)
@@ -63,18 +65,18 @@ def test_a_page_is_plain_and_unlimited_off_a_terminal(
     assert capsys.readouterr().out == "headtail\n"
 
 
-def test_columns_bound_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_columns_variable_limits_the_width(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "72")
     assert Page.of_stdout().width == 72
 
 
-def test_styles_end_where_they_began() -> None:
+def test_styles_are_reset_after_the_styled_text() -> None:
     page = Page(80, is_styled=True)
     assert page.bold("x") == "\x1b[1mx\x1b[0m"
     assert page.dim("x") == "\x1b[2mx\x1b[0m"
 
 
-def test_what_the_encoding_lacks_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unencodable_characters_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="ascii")
     monkeypatch.setattr("sys.stdout", stream)

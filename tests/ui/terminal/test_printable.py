@@ -1,4 +1,4 @@
-"""Lines for terminals hold nothing but what can be seen, whatever they are made of."""
+"""Test that terminal output contains only printable characters, whatever the input is."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize(("text", "shown"), HOSTILE.values(), ids=HOSTILE)
-def test_what_is_not_printable_is_escaped(text: str, shown: str) -> None:
+def test_unprintable_characters_are_escaped(text: str, shown: str) -> None:
     assert printable(text) == shown
 
 
-def test_what_people_write_stays() -> None:
+def test_ordinary_text_is_unchanged() -> None:
     for text in ("", "a b", "├─ Größe → 数字 ü…", "back\\slash 'quoted'"):
         assert printable(text) == text
 
 
 @given(st.text(st.characters(blacklist_categories=())))
-def test_any_text_becomes_a_printable_line_and_stays_one(text: str) -> None:
+def test_escaping_yields_one_printable_line_and_is_idempotent(text: str) -> None:
     shown = printable(text)
     assert shown.isprintable()
     shown.encode()
@@ -48,7 +48,7 @@ def test_any_text_becomes_a_printable_line_and_stays_one(text: str) -> None:
 
 @pytest.mark.parametrize("text", [text for text, _ in HOSTILE.values()], ids=HOSTILE)
 @pytest.mark.parametrize("is_styled", [False, True])
-def test_a_page_s_lines_are_printable(
+def test_stdout_lines_are_printable(
     text: str, is_styled: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = Page(80, is_styled=is_styled)
@@ -59,7 +59,7 @@ def test_a_page_s_lines_are_printable(
     assert capsys.readouterr().out == expected + "\n"
 
 
-def test_a_style_that_came_with_a_text_is_none(capsys: pytest.CaptureFixture[str]) -> None:
+def test_style_codes_in_the_input_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     page = Page(80, is_styled=True)
     unused = page.bold("later")
     page.line(f"\x1b[1mhostile\x1b[0m {page.bold('ours')} \x1b[0m")
@@ -95,17 +95,17 @@ def test_failures_on_a_display_are_printable(mode: str) -> None:
     assert "\x1b[2J" not in stream.getvalue()
 
 
-def test_a_failure_s_line_is_printable_as_a_whole() -> None:
+def test_the_entire_failure_line_is_printable() -> None:
     assert failure_line(backup_range(5), "\x1b", "\x9b").isprintable()
 
 
-def test_a_stream_s_lines_are_printable() -> None:
+def test_progress_stream_lines_are_printable() -> None:
     stream = io.StringIO()
     QuietStream(stream).line("a\nb\x1b")
     assert stream.getvalue() == "a\\nb\\x1b\n"
 
 
-def test_typer_s_own_complaints_are_printable() -> None:
+def test_typer_usage_errors_are_printable() -> None:
     hostile = "\x1b[2J\u202e\n\x9b31m\udcff"
     for arguments in (
         [f"--{hostile}"],

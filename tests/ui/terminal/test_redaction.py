@@ -42,7 +42,7 @@ def filled(part: ast.expr) -> str:
 @pytest.mark.parametrize(
     "message", [pytest.param(text, id=where) for text, where in messages_with_keys()]
 )
-def test_no_message_of_the_program_tells_its_key(message: str) -> None:
+def test_no_message_reveals_a_key(message: str) -> None:
     assert KEY.hex() not in redaction.text(message)
 
 
@@ -64,7 +64,7 @@ def test_no_message_of_the_program_tells_its_key(message: str) -> None:
         ("limited to tables that fit a.b !c.d", "limited to tables that fit ?"),
     ],
 )
-def test_users_data_is_shown_as_a_mark(message: str, shown: str) -> None:
+def test_user_data_is_replaced_by_a_question_mark(message: str, shown: str) -> None:
     assert redaction.text(message) == shown
 
 
@@ -80,17 +80,17 @@ def test_users_data_is_shown_as_a_mark(message: str, shown: str) -> None:
         "--update and --filter exclude each other: tables change their keys",
     ],
 )
-def test_all_else_stays(message: str) -> None:
+def test_other_text_is_not_redacted(message: str) -> None:
     assert redaction.text(message) == message
 
 
-def test_keys_for_people_are_marks() -> None:
+def test_human_readable_keys_are_redacted() -> None:
     assert describe_key(KEY) == "?"
     assert describe_key(b"", "(start)") == "(start)"
     assert with_names("key 74800000000000000A") == "key 74800000000000000A"
 
 
-def test_a_document_keeps_its_shape() -> None:
+def test_a_redacted_json_document_keeps_its_structure() -> None:
     document = {
         "name": "CAFE",
         "start_key": "",
