@@ -47,10 +47,15 @@ _LEFT_OUT_FILE = "left-out-tables.txt"
 
 
 class _PersistentExecutor(LocalExecutor):
-    """An executor that keeps its worker processes alive, so that a table can be exported again."""
+    """An executor whose worker processes stay alive after all key ranges have been exported.
+
+    They are needed again if a table has to be re-exported with more permissive Parquet types.
+    """
 
     def dismiss(self) -> None:
-        """Do nothing, so that the workers stay available for another pass of the export."""
+        """Keep the worker processes running instead of stopping them, so that
+        they can be reused.
+        """
 
 
 @contextlib.contextmanager
@@ -97,11 +102,14 @@ def export(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> ExportReport:
-    """Write the tables in `contents` to files in `destination`, and return the export's report.
+    """Export tables to files in the directory `destination`, and return a report of the outcome.
 
-    The workers of `executor` write the files, and are stopped afterwards. An incomplete export has
-    no `metadata` file and can be resumed. Raise UsageError if the directory is already in use, and
-    StorageError if the storage fails.
+    `contents` is the source (stores or a backup chain) with its selected tables. The workers of
+    `executor` write the files, and are stopped afterwards. `listener` receives progress, and
+    `notify` receives messages for the user.
+
+    An incomplete export has no `metadata` file and can be resumed. Raise UsageError if the
+    directory is already in use, and StorageError if the storage fails.
     """
     started_at = time.time()
     settings = {**request.settings(), **contents.settings}
@@ -201,7 +209,11 @@ def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: 
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
-    """Return the next unused key range number for naming export files, given the existing files."""
+    """Return the first number that the names of the existing export files `files` do not use yet.
+
+    Each key range has a number in its file names. A resumed export continues the numbering here, so
+    that it overwrites no files.
+    """
     numbers = (int(found[1]) for file in files if (found := _NUMBER.search(file.name)))
     return max(numbers, default=-1) + 1
 

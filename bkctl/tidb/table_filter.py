@@ -101,7 +101,8 @@ def _parse(text: str, where: str) -> list[_Rule]:
     table, rest = _pattern(rest[1:], where)
     if rest:
         raise UsageError(
-            f"{where}: {rest!a} is left over after the table name; write the rule as db.table"
+            f"{where}: {rest!a} is left over after the table name in this filter rule; write the "
+            "rule as db.table"
         )
     return [_Rule(database, table, takes)]
 
@@ -159,7 +160,8 @@ def _character(text: str, at: int, where: str) -> tuple[str, int]:
         return f"[{'^' if match[1] else ''}{inside}]", match.end()
     if not _PLAIN.match(character):
         raise UsageError(
-            f"{where}: {character!a} must be in a quoted name, or have a backslash before it"
+            f"{where}: {character!a} must be in a quoted name, or have a backslash before it, "
+            "because table filters reserve this special character"
         )
     return re.escape(character), at + 1
 

@@ -44,9 +44,10 @@ _WRITTEN = re.compile(
 
 
 class TablePart(Struct, frozen=True):
-    """Identifies either the rows or one index of a table or partition.
+    """Identifies a group of TiDB keys with a common prefix: the rows or one index of a table.
 
-    `index_id` is None for the rows. An SST file written by br never spans two of these.
+    `table_id` is a table or partition ID, and `index_id` is None for the rows. An SST file written
+    by br never spans two such groups.
     """
 
     table_id: int
@@ -61,7 +62,10 @@ class TablePart(Struct, frozen=True):
 
     @property
     def end(self) -> bytes:
-        """The exclusive end key of these rows or index entries. It also starts with `prefix`."""
+        """The exclusive end key of the range that holds these rows or index entries.
+
+        The end key itself starts with the same table and index prefix as the keys in the range.
+        """
         return self.prefix + _HIGHEST
 
 

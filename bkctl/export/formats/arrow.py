@@ -144,7 +144,10 @@ def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa
 
 
 def binary_array(strings: ByteStrings, is_null: Mask, kind: pa.DataType) -> pa.Array:
-    """Convert strings to an Arrow string or binary array, in which NULL values take no space."""
+    """Convert the byte strings of one column to an Arrow array of the string or binary type `kind`.
+
+    The strings that the boolean array `is_null` marks become NULL, and their bytes are not copied.
+    """
     if is_null.any():
         lengths = np.where(is_null, 0, strings.lengths)
         strings = ByteStrings(strings.data, strings.starts, lengths)

@@ -46,9 +46,13 @@ Zone = Callable[[kinds.Moments], kinds.Moments]
 
 
 class TextRows(ABC):
-    """The base class for formatting a table's rows as CSV or SQL text.
+    """The base class for formatting a table's rows as the text of a CSV or SQL export file.
 
-    `is_random` means that the table has an AUTO_RANDOM column.
+    The constructor takes:
+    - `table`: the table's name.
+    - `columns`: the columns to write.
+    - `zone`: a function that converts TIMESTAMP values from UTC, or None to keep UTC.
+    - `is_random`: whether the table has an AUTO_RANDOM column.
     """
 
     def __init__(
@@ -167,9 +171,10 @@ class SqlRows(TextRows):
             first = last
 
     def _literals(self, column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
-        """Format a column's values as SQL literals.
+        """Format the values `cells` of one column as SQL literals for INSERT statements.
 
-        The result is a list of fragments, such as quotes and texts, to concatenate for each row.
+        Return a list of fragments, each either an array with one string per row or constant bytes
+        such as a quote. Concatenating the fragments gives each row's literal.
         """
         if column.type.kind in kinds.NUMBERS:
             texts = self._texts(column, cells)
@@ -250,9 +255,10 @@ def _hexadecimal(column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
 
 
 def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list[pa.Array | bytes]:
-    """Enclose each string in `before` and `after`, and replace each NULL with `null`.
+    """Quote the values of a column: put `before` and `after` around each string in `texts`.
 
-    The result is a list of fragments to concatenate for each row.
+    A NULL is written as the unquoted text `null`. Return a list of fragments, each either an array
+    with one string per row or constant bytes. Concatenating the fragments gives each row's value.
     """
     if not texts.null_count:
         return [before, texts, after]
@@ -261,7 +267,9 @@ def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list
 
 
 def _escaped(texts: pa.Array, escapes: Sequence[tuple[bytes, bytes]]) -> pa.Array:
-    """Replace special bytes with their escapes, skipping those that do not occur in the batch."""
+    """Escape the strings in `texts`, given `escapes` as pairs of special bytes and their
+    replacement.
+    """
     data = texts.buffers()[2]
     contents = b"" if data is None else memoryview(data).obj
     if not isinstance(contents, bytes):
@@ -273,7 +281,10 @@ def _escaped(texts: pa.Array, escapes: Sequence[tuple[bytes, bytes]]) -> pa.Arra
 
 
 def _concatenate(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
-    """Concatenate Arrow arrays and constant bytes element by element into `count` strings."""
+    """Build `count` strings, one per row, by concatenating the fragments in `pieces`.
+
+    An Arrow array contributes one element to each row. Constant bytes are repeated in every row.
+    """
     merged: list[pa.Array | bytes] = []
     for piece in pieces:
         if isinstance(piece, bytes) and merged and isinstance(merged[-1], bytes):

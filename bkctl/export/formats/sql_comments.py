@@ -24,7 +24,7 @@ _STRING_OR_NAME = re.compile(_QUOTED, re.DOTALL)
 
 
 def for_tidb(sql: str) -> str:
-    """Return `sql` in a comment that only TiDB runs."""
+    """Wrap `sql` in an executable SQL comment that TiDB runs, but MySQL and MariaDB skip."""
     return _commented(_TIDB, sql)
 
 
@@ -34,7 +34,7 @@ def for_tidb_and_mysql(sql: str) -> str:
 
 
 def for_mariadb(sql: str) -> str:
-    """Return `sql` in a comment that only MariaDB runs."""
+    """Wrap `sql` in an executable SQL comment that MariaDB runs, but TiDB and MySQL skip."""
     return _commented(_MARIADB, sql)
 
 
@@ -66,7 +66,10 @@ def _commented(opening: str, sql: str) -> str:
 
 
 def _with_safe_strings(sql: str) -> str:
-    """Break up each `/*` and `*/` in the string literals of `sql` with a backslash."""
+    """Escape each `/*` and `*/` in the string literals of `sql`, so that it can go in a comment.
+
+    A backslash is put between the two characters, which does not change the string's value.
+    """
 
     def escape(found: re.Match[str]) -> str:
         if found[0].startswith("`"):

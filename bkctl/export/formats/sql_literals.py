@@ -12,10 +12,11 @@ _SINGLE_BYTE = frozenset({"latin1", "ascii"})
 
 
 def holds_unchecked_bytes(column: Column) -> bool:
-    """Return whether a text column has to be loaded as bytes.
+    """Return whether a column is latin1 or ascii text, which an export must load as raw bytes.
 
     TiDB stores the bytes that a client sends to a latin1 column without converting them, so they
-    can be in any encoding. MySQL would convert them from UTF-8, and store ? where that fails.
+    can be in any encoding. If they were loaded as text, MySQL would convert them from UTF-8, and
+    store ? where that fails.
     """
     return column.type.kind in TEXTS and column.type.charset in _SINGLE_BYTE
 
@@ -23,8 +24,8 @@ def holds_unchecked_bytes(column: Column) -> bool:
 def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
     """Return the SQL to put before and after a JSON literal so that its values keep their types.
 
-    JSON text turns dates, times and binary values into strings. The returned SQL is a JSON_REPLACE
-    call that restores the original values.
+    JSON text turns dates, times and binary values into strings. `typed` lists these values of one
+    document. The returned SQL is a JSON_REPLACE call that restores them.
 
     Only TiDB runs this call. It is hidden in comments from Lightning, which reads only literals,
     and from MariaDB, which stores JSON as text.

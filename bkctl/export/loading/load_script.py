@@ -173,7 +173,11 @@ def _if_wanted(table: ExportedTable, *commands: str) -> str:
 def _table_commands(
     request: ExportRequest, schemas: SchemaFiles, table: ExportedTable, files: Sequence[BackupFile]
 ) -> Iterator[str]:
-    """Yield the commands that create a table, sequence or view placeholder, and load its rows."""
+    """Yield the shell commands of `load.sh` that create `table` and load its data files `files`.
+
+    A sequence is only created. For an SQL view, a placeholder table is created, so that other views
+    can refer to it before it exists.
+    """
     schema_file = schemas.table_files.get(table.stem)
     if schema_file is None:
         yield _command("fail", f"cannot create {table.shown_name}: it has no schema file")
@@ -228,7 +232,10 @@ _UNCONVERTED = "the bytes are loaded as TiDB stored them, and are not converted 
 
 
 def _warnings(request: ExportRequest, table: ExportedTable) -> Iterator[str]:
-    """Yield shell commands that warn about columns whose values loading may silently change."""
+    """Yield the commands of `load.sh` that warn about columns whose values may change when loaded.
+
+    An example is a JSON column in a CSV export, where dates become strings.
+    """
     columns = data_columns(table.model)
     where = f"table {table.shown_name}, column"
     if names := [each.name.text for each in columns if holds_unchecked_bytes(each)]:

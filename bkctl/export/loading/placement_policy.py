@@ -46,9 +46,10 @@ def policies_of(tables: Iterable[ExportedTable]) -> frozenset[str]:
 
 
 def create_policies(policies: Iterable[bytes], names: frozenset[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and CREATE statement of each placement policy that is in `names`.
+    """Yield the name and CREATE PLACEMENT POLICY statement of each selected policy.
 
-    Raise CorruptionError for an invalid PolicyInfo.
+    `policies` has the JSON definitions (TiDB's PolicyInfo) of all policies, and `names` has the
+    lower-case names of those to select. Raise CorruptionError for an invalid definition.
     """
     for encoded in policies:
         try:

@@ -32,10 +32,14 @@ _NAME_LENGTH = 64
 class SchemaFiles:
     """Generates the SQL files that create the databases, tables and views of an export.
 
-    `texts` maps each file name to its contents, and `notes` has warnings for the user.
-    `setup_files` names the files that create placement policies and databases, in that order.
-    `table_files` and `view_files` map a table's file name prefix to the file that creates it. A
-    view is in both, because it is first created as a placeholder table.
+    Attributes:
+    - `texts`: the contents of each file, by file name.
+    - `notes`: warnings for the user.
+    - `setup_files`: the files that create placement policies and databases, in that order.
+    - `table_files`: the file that creates each table, by the table's file name prefix.
+    - `view_files`: the file that creates each SQL view, by the view's file name prefix.
+
+    An SQL view is also in `table_files`, because it is first created as a placeholder table.
     """
 
     def __init__(
@@ -61,8 +65,10 @@ class SchemaFiles:
             self._add_table(table)
 
     def add_pairs(self, table: ExportedTable) -> None:
-        """Add the CREATE files for the extra table to which non-TiDB key-value
-        pairs are exported.
+        """Add the schema files that create `table`, normally `tikv.pairs`, and its database.
+
+        An export writes the key-value pairs that belong to no TiDB table as rows of this extra
+        table.
         """
         self._add_database(DatabaseInfo(0, table.database, {"charset": "utf8mb4"}))
         self._add_table(table)
@@ -102,7 +108,10 @@ class SchemaFiles:
             self._add(file, portable_statement(model, statement), *_high_counter(model, name))
 
     def _without_columnar(self, table: ExportedTable) -> Table:
-        """Return the table without its TiFlash-only indexes, and add a note if it has any."""
+        """Return the table's definition without the indexes that exist only in TiFlash.
+
+        If there are such indexes, add a warning for the user to `self.notes`.
+        """
         lost = [each.name.text for each in table.model.indexes if each.is_columnar]
         if not lost:
             return table.model

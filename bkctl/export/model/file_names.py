@@ -27,13 +27,19 @@ _MOST_BYTES = 200
 def file_name(database: str, table: str, number: int, file: int, ending: str) -> str:
     """Return the name of an exported data file, such as `shop.orders.0000000070002.csv`.
 
-    `number` is the number of the key range, and `file` counts the files within that range.
+    An export is split into numbered key ranges, each of which can produce several files. `number`
+    is the key range's number (7 in the example), `file` is the file's number within that range (2),
+    and `ending` is the extension.
     """
     return f"{stem(database, table)}.{number:09}{file:04}.{ending}"
 
 
 def stem(*names: str) -> str:
-    """Return the escaped file name prefix for a database, or for a database and a table."""
+    """Return the prefix of export file names, such as `shop` or `shop.orders`.
+
+    `names` is a database name, optionally followed by a table name. Characters that are unsafe in
+    file names are escaped, and a prefix that is too long is shortened.
+    """
     joined = ".".join(map(_file_safe, names))
     if len(joined.encode()) <= _MOST_BYTES:
         return joined

@@ -16,8 +16,9 @@ def with_loadable_foreign_keys(
 ) -> tuple[Table, list[str]]:
     """Remove the foreign keys that TiDB never enforced, or that could not be created on import.
 
-    Return the resulting table, and a note for each removed foreign key. `exported` has all tables
-    of the export, keyed by lower-case name.
+    `name` is the database and table name of `table`. `exported` has the definitions of all exported
+    tables by lower-case name, to look up the referenced tables. Return the new definition of
+    `table`, and a warning for the user about each removed foreign key.
     """
     kept, notes = [], []
     for key in table.foreign_keys:

@@ -31,7 +31,10 @@ _EPOCH = np.datetime64(0, "us")
 
 
 class ExportKeyFormat(str, Enum):
-    """The format of exported keys: `raw` writes bytes, and the others write text."""
+    """How an export writes the keys of data outside TiDB's tables.
+
+    `raw` writes the bytes unchanged. `hex` and `escaped` write them as text.
+    """
 
     HEX = "hex"
     ESCAPED = "escaped"
@@ -47,9 +50,10 @@ class ExportKeyFormat(str, Enum):
 
 
 def pairs_table(key_format: ExportKeyFormat, *, is_raw: bool, api_version: int) -> Table:
-    """Return the definition of `tikv.pairs`, the table as which non-TiDB data is exported.
+    """Return the definition of `tikv.pairs`, the extra table that holds an export's non-TiDB data.
 
-    Each row is one key-value pair. The columns depend on the kind of data and the TiKV API version.
+    Each row is one key-value pair. Columns for the commit time and the expiry time are included if
+    the data has them, which depends on `is_raw` (RawKV data) and on the TiKV API version.
     """
     has_ts = not is_raw or api_version == API_V2
     has_expiry = is_raw and api_version in (API_V1TTL, API_V2)
@@ -76,9 +80,11 @@ def _column(number: int, name: str, kind: FieldType) -> Column:
 
 
 class Pairs:
-    """A batch of key-value pairs, presented as rows of the table `tikv.pairs`.
+    """A batch of non-TiDB key-value pairs, presented as table rows so that they can be exported.
 
-    `commit_ts` and `expiries` (Unix seconds, 0 for never) are None if the data has none.
+    The rows belong to the export's extra table `tikv.pairs`. `commit_ts` has each pair's commit
+    timestamp, and `expiries` has its expiry time (Unix seconds, 0 for never). Either is None if the
+    data does not record it.
     """
 
     def __init__(
@@ -111,7 +117,11 @@ class Pairs:
 def raw_pairs(
     keys: ByteStrings, values: ByteStrings, api_version: int, key_format: ExportKeyFormat
 ) -> Pairs:
-    """Decode stored RawKV data keys and values into a row batch; may raise CorruptionError."""
+    """Convert RawKV keys and values, as RocksDB stores them, to a batch of rows to export.
+
+    Timestamps and expiry times are split off into their own columns, as `api_version` requires.
+    Raise CorruptionError if the data cannot be decoded.
+    """
     shown = key_format.shown
     if api_version == API_V2:
         tails = Tails.read(keys, values)

@@ -31,11 +31,15 @@ class LeftOutTable(Struct, frozen=True):
 class ExportReport(Struct, frozen=True):
     """The result of an export, or of a dry run if `is_planned` is set.
 
-    `failures` are the key ranges that could not be exported. `notes` are warnings for the user.
-    `damaged` describes the corrupt rows that were skipped. `backups` names the source backups, and
-    is empty if stores were read.
-
-    `left_out` lists the tables that bkctl cannot export. The export can be complete without them.
+    Fields:
+    - `to`: the destination.
+    - `end_ts`: the timestamp as of which the data was read.
+    - `failures`: the key ranges that could not be exported.
+    - `notes`: warnings for the user.
+    - `damaged`: descriptions of the corrupt rows that were skipped.
+    - `backups`: the names of the source backups; empty if stores were read.
+    - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
+    - `left_out`: the tables that bkctl cannot export. They do not make the export incomplete.
     """
 
     to: str

@@ -18,10 +18,13 @@ PIECE_SIZE = 8 << 20
 class ExportRequest(Struct, frozen=True):
     """The destination, format and other options of an export.
 
-    If `tables` is None, all tables except system tables are exported. `rate_limit` is in bytes per
-    second. `resume` continues an unfinished export. `allow_gaps` exports the available data even if
-    some key ranges are missing, and `skips_damaged` skips corrupt rows. With `is_now`, stores are
-    exported as of this machine's current time, which includes all their data.
+    Fields:
+    - `tables`: the table filter. If it is None, all tables except system tables are exported.
+    - `rate_limit`: the limit in bytes per second.
+    - `resume`: continue an unfinished export.
+    - `allow_gaps`: export the available data even if the source is missing some key ranges.
+    - `skips_damaged`: skip corrupt rows instead of failing.
+    - `is_now`: stores are exported as of this machine's current time, to include all their data.
     """
 
     to: StorageSpec

@@ -18,8 +18,9 @@ def _as_stored(table: TableInfo) -> Document:
 class Schemas(Struct, frozen=True):
     """The definitions of all databases, tables and placement policies in the data to export.
 
-    Each policy is stored as JSON. `document_of` returns a table's TableInfo with the next values of
-    its ID counters, such as AUTO_INCREMENT.
+    `policies` has the JSON definition of each placement policy. `document_of` is a function that
+    returns a table's definition as parsed JSON, including the next values of its ID counters, such
+    as AUTO_INCREMENT.
     """
 
     databases: tuple[DatabaseInfo, ...] = ()
@@ -37,10 +38,10 @@ def read_schemas(schemas: SchemaReader) -> Schemas:
 
 
 def schemas_at_end(chain: ChainReader) -> Schemas:
-    """Return the schemas as of the end of a backup chain.
+    """Return the TiDB database, table and policy definitions as of the newest backup in `chain`.
 
-    Backups taken by br have no meta keys, so their schemas are read from backupmeta. Raise
-    DamagedBackupError or StorageError if the backup cannot be read.
+    They are read from TiDB's meta keys. Backups taken by br have no meta keys, so their definitions
+    are read from backupmeta. Raise DamagedBackupError or StorageError if the backup cannot be read.
     """
     schemas = SchemaReader(chain.pairs)
     if schemas.databases:

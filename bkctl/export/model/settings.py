@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 class ExportSettings(BackupTask, frozen=True):
     """The settings that tell worker processes what to export and how to write the files.
 
-    `tables` is the path of a file that lists the tables to export. A new data file is started after
-    `file_size` bytes. File names contain a key range number, which starts at `first_number`.
-
-    TIMESTAMPs are written in `time_zone`, or in UTC if it is empty. With `skips_damaged`, corrupt
-    rows are skipped and listed.
-
-    `chain` names the source backups in `chain_storage`, oldest first. It is empty if the source is
-    a set of stores.
+    Fields:
+    - `tables`: the path of a JSON file that lists the tables to export.
+    - `file_size`: the size in bytes after which a new data file is started.
+    - `first_number`: the number that the first key range gets in the names of its files.
+    - `time_zone`: the time zone in which TIMESTAMPs are written; UTC if it is empty.
+    - `skips_damaged`: skip and list corrupt rows instead of failing.
+    - `chain`: the names of the source backups, oldest first; empty if stores are read.
+    - `chain_storage`, `chain_cipher`: the location and encryption of these backups.
     """
 
     tables: Path = Path()
@@ -46,7 +46,7 @@ class ExportSettings(BackupTask, frozen=True):
 
     @property
     def exported(self) -> ExportedTables:
-        """The tables to export, loaded from the file `tables`."""
+        """The tables to export, loaded from the JSON file at the path `self.tables`."""
         return _load(self.tables)
 
 

@@ -42,14 +42,14 @@ keys are filtered out later (`bkctl.export.output.row_files`)."""
 
 
 class ExportedTable(Struct, frozen=True):
-    """A table, view or sequence to export, with its definition in `model`.
+    """A table, SQL view or sequence that is selected for export.
 
-    `ids` are the table or partition IDs in the keys of its rows. `wide` has the IDs of the columns
-    whose values do not fit their usual Parquet type. `notes` say how the exported definition
-    differs from the original.
-
-    If `refusal` is set, the table is left out for that reason. It then has no IDs, and its model is
-    empty.
+    Fields:
+    - `model`: the table's definition.
+    - `ids`: the table or partition IDs in the keys of its rows.
+    - `wide`: the IDs of the columns that need a more permissive Parquet type than usual.
+    - `notes`: warnings about how the exported definition differs from the original.
+    - `refusal`: why bkctl cannot export the table. If set, `ids` and `model` are empty.
     """
 
     database: str
@@ -79,10 +79,12 @@ class ExportedTable(Struct, frozen=True):
 
 
 class ExportedTables(Struct, frozen=True, dict=True):
-    """The tables of an export, with the mapping from keys to tables.
+    """All tables of an export, with a lookup of the table that a key belongs to.
 
-    `pairs` is an additional table that receives the key-value pairs outside TiDB's tables. If the
-    source has no TiDB schemas (`has_schemas` is False), it receives all keys.
+    Fields:
+    - `tables`: the selected TiDB tables, SQL views and sequences.
+    - `pairs`: an extra table for the key-value pairs outside TiDB's tables, or None to skip them.
+    - `has_schemas`: whether the source has TiDB schemas. If not, all keys go to `pairs`.
     """
 
     tables: tuple[ExportedTable, ...]
@@ -95,11 +97,12 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """Return the exported table that receives the keys with the TiDB key prefix `part`.
+        """Return the table under which a group of keys is exported, or None to skip these keys.
 
-        Return None for an index, or for a table that is not exported. For keys that belong to no
-        TiDB table, and for all keys if the source has no schemas, return `self.pairs`. That is the
-        extra table of key-value pairs, or None if they are not exported.
+        `part` identifies the rows or one index of a TiDB table, and is None for non-TiDB keys.
+        Indexes and unselected tables are skipped. Non-TiDB keys, and all keys of a source without
+        TiDB schemas, go to the extra table of key-value pairs (`self.pairs`), if the export has
+        one.
         """
         if part is None or part.table_id < 0 or not self.has_schemas:
             return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key
@@ -115,7 +118,9 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return rows if self.pairs is None else rows | _NON_TABLE_KEYS
 
     def save(self, path: Path) -> None:
-        """Write the tables to a JSON file for the workers."""
+        """Write the list of tables to export to a JSON file, from which worker
+        processes load it.
+        """
         path.write_bytes(msgspec.json.encode(self))
 
     @classmethod
@@ -127,10 +132,11 @@ class ExportedTables(Struct, frozen=True, dict=True):
 def chosen_tables(
     schemas: Schemas, wanted: TableFilter | None
 ) -> Iterator[tuple[TableInfo, ExportedTable]]:
-    """Yield the tables, views and sequences that match `wanted`; by default all but system tables.
+    """Yield the stored and the exported definition of each table that the filter `wanted` selects.
 
-    A table that bkctl cannot export is yielded with its `refusal`. Raises UsageError if the filter
-    selects no table.
+    SQL views and sequences count as tables. Without a filter, all but system tables are selected. A
+    table that bkctl cannot export is yielded too, with the reason in its `refusal` field. Raise
+    UsageError if the filter selects no table.
     """
     selected = [
         info
@@ -161,10 +167,11 @@ def chosen_tables(
 def _exported(
     info: TableInfo, model: Table, models: Mapping[TableName, Table], check_names: set[str]
 ) -> ExportedTable:
-    """Adapt a table's definition for export, with a note for each change.
+    """Adapt the table definition `model` for export, and record a warning for each change.
 
-    CHECK constraints whose names are already in `check_names` are renamed. The final names are
-    added to that set.
+    `models` has the definitions of all exported tables, to check foreign keys against.
+    `check_names` has the CHECK constraint names already used in the database. Constraints with
+    these names are renamed, and the final names are added to that set.
     """
     name = info.database.name, info.name
     ids = tuple(each.id for each in model.partitions) or (model.id,)
@@ -188,9 +195,11 @@ def pairs_as_table(
     is_raw: bool,
     api_version: int,
 ) -> ExportedTable:
-    """Return the table `tikv.pairs`, which exports the key-value pairs outside TiDB's tables.
+    """Create `tikv.pairs`, the extra table whose rows are the key-value pairs outside TiDB's
+    tables.
 
-    If one of the tables in `others` has that name, underscores are appended to make it unique.
+    `others` are the exported TiDB tables. If one of them is also named `tikv.pairs`, underscores
+    are appended to the extra table's name to make it unique.
     """
     model = pairs.pairs_table(key_format, is_raw=is_raw, api_version=api_version)
     taken = {each.name.lower() for each in others if each.database.lower() == pairs.DATABASE}

@@ -55,9 +55,9 @@ def check_apart_from_stores(to: StorageSpec, stores: Iterable[Path]) -> None:
 
 
 def check_apart_from_backups(to: StorageSpec, backups: StorageSpec, storage: Storage) -> None:
-    """Raise UsageError if the export would be inside a backup, or be mistaken for one.
+    """Raise UsageError if the export directory `to` is inside a backup, or would look like one.
 
-    `storage` is the opened repository that `backups` specifies.
+    `backups` is the location of the backup repository, and `storage` is that repository, opened.
     """
     if (to.scheme, to.bucket, to.option("endpoint")) != (
         backups.scheme,

@@ -64,7 +64,10 @@ class Destination:
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
     def unfinished_export_source(self) -> str | None:
-        """Return the name of the backup that an unfinished export reads, or None."""
+        """Return the name of the source backup of the unfinished export in this directory.
+
+        Return None if there is no unfinished export, or if its source is not a backup.
+        """
         backups = self.saved_settings().get("backups")
         return str(backups[-1]) if isinstance(backups, list) and backups else None
 
@@ -72,11 +75,14 @@ class Destination:
     def taken(
         self, settings: Mapping[str, object], notify: Callable[[str], None], *, resumes: bool
     ) -> Iterator[None]:
-        """Claim and lock the directory for this run until the block ends.
+        """Lock the export directory for this process until the `with` block ends.
 
-        Raise UsageError if it is not empty or has an export with different settings, and
-        RepositoryLockedError if another run is writing to it. `notify` receives a message about a
-        stale lock.
+        A new export records its options, `settings`, in the directory. With `resumes`, an
+        unfinished export with the same options may be continued. `notify` receives a message about
+        a stale lock.
+
+        Raise UsageError if the directory holds anything else, and RepositoryLockedError if another
+        process is writing to it.
         """
         if self.is_started(resumes=resumes):
             self._check_same(settings)
@@ -103,7 +109,7 @@ class Destination:
         if META_NAME in present or not self.saved_settings():
             raise UsageError(
                 f"{self.where}: the directory is not empty ({min(present)}); specify a new or "
-                "empty directory with --to"
+                "empty directory with --to for the export"
             )
         if not resumes:
             raise UsageError(
@@ -124,8 +130,10 @@ class Destination:
                 )
 
     def wide(self) -> Wide:
-        """Return the columns whose values did not fit their Parquet type in an
-        earlier export run.
+        """Return, by table ID, the IDs of the columns that need a more permissive Parquet type.
+
+        An earlier attempt at this export saved them after finding values, such as the date
+        0000-00-00, that do not fit the usual type.
         """
         if self.storage.stat(self._named(_WIDE)) is None:
             return {}
@@ -134,10 +142,11 @@ class Destination:
     def keep_finished(
         self, ranges: Sequence[BackupRange], is_raw: bool, wide: Wide
     ) -> list[FinishedRange]:
-        """Prepare to resume the export, and return the key ranges that earlier runs finished.
+        """Prepare to resume the export, and return the key ranges that earlier attempts finished.
 
-        The files of unfinished ranges are deleted. `wide`, the columns that need a wider Parquet
-        type, is saved for later runs.
+        `ranges` are all key ranges to export. The files of unfinished ranges are deleted. `wide`
+        lists, by table ID, the columns that need a more permissive Parquet type, and is saved for
+        later attempts.
         """
         own = (_RUNNING, _WIDE)
         finished = keep_finished(self.storage, self.backup_dir, ranges, is_raw, others=own)
@@ -158,11 +167,11 @@ class Destination:
         return self.storage.read(self._named(name)).decode(errors="replace")
 
     def finish(self, metadata: str, named: Iterable[str]) -> None:
-        """Mark the export as complete by writing its `metadata` file.
+        """Mark the export as complete by writing the text `metadata` to the file of that name.
 
-        `named` lists the files to keep; work files and any other files in the directory are
-        deleted. Raise StorageError if a named file is missing, or if another run has taken over the
-        directory's lock.
+        `named` has the names of the files that make up the export; all other files in the directory
+        are deleted. Raise StorageError if one of the export's files is missing, or if another
+        process has taken over the directory's lock.
         """
         if self.storage.discards:
             return

@@ -59,7 +59,11 @@ class RowsFile(Protocol):
 
 
 class OutputFile:
-    """A new local file, encrypted if a cipher is set; I/O errors raise StorageError."""
+    """A new local file that receives exported data. I/O errors raise StorageError.
+
+    `grown`, if set, is called with the number of bytes after each write. With `staging_cipher`, the
+    data is encrypted as it is written.
+    """
 
     def __init__(
         self, path: Path, grown: Callable[[int], None] | None, staging_cipher: Cipher | None = None
@@ -77,7 +81,9 @@ class OutputFile:
             raise self._error(e) from None
 
     def write(self, data: Any) -> int:
-        """Append the bytes of any buffer object, and return their number."""
+        """Append `data`, which can be any bytes-like object, and return the number of bytes
+        written.
+        """
         view = memoryview(data).cast("B")
         try:
             self._file.write(view if self._encryptor is None else self._encryptor.update(view))
@@ -93,7 +99,7 @@ class OutputFile:
         return self.size
 
     def flush(self) -> None:
-        """Do nothing, because the file is not read before it is closed."""
+        """Do nothing. Writers expect this method, but the file is not read before it is closed."""
 
     def close(self) -> None:
         """Flush and close the file."""
@@ -195,7 +201,7 @@ class ParquetFile:
         return self._output.size
 
     def write(self, rows: RowBatch) -> None:
-        """Append rows; raise TooNarrowError if a column needs a wider type."""
+        """Append rows; raise TooNarrowError if a value does not fit its column's Parquet type."""
         arrays = to_arrow_arrays(rows, self._columns, self._wide)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         self._batches.append(batch)

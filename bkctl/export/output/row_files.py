@@ -82,7 +82,11 @@ class RowFiles:
         return self._saved_bytes + (0 if self._file is None else self._file.plain_bytes)
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Export the table rows in a batch of scanned key-value pairs, skipping unselected keys."""
+        """Write the table rows in a batch of scanned write CF records to the export files.
+
+        `long_values` supplies the values that are stored in the default CF. Keys that are not
+        selected for export, such as index entries, are skipped.
+        """
         for part, piece in by_part(batch):
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
@@ -144,7 +148,10 @@ class RowFiles:
             except DamagedRowError as e:
                 what = f"{_row_name(table, raw_keys[e.row])}: {e}"
                 if not self._task.skips_damaged:
-                    error = CorruptionError(f"row {what}; pass --skip-damaged to skip corrupt rows")
+                    error = CorruptionError(
+                        f"row {what}; this table row cannot be exported; pass --skip-damaged "
+                        "to skip corrupt rows"
+                    )
                     error.raw_key = raw_keys[e.row]
                     raise error from None
                 self._damaged.append(what)
@@ -205,7 +212,12 @@ class RowFiles:
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
-        """Queue an exported file to be closed and saved while the scan continues."""
+        """Queue a fully written file to be closed and saved to the destination while the scan
+        continues.
+
+        `table` is the file name prefix of the file's table, and `rows` is the number of rows in the
+        file.
+        """
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes
 
@@ -228,7 +240,7 @@ class RowFiles:
 
 
 class _List:
-    """A small text file that lists skipped rows, one per line."""
+    """A text file in the export that lists the corrupt rows that were skipped, one per line."""
 
     def __init__(self, output: OutputFile, lines: list[str]) -> None:
         self._output = output
@@ -250,9 +262,11 @@ def export_raw(
     saver: Saver,
     advance: Callable[[int, int], None],
 ) -> list[PendingFile]:
-    """Write the RawKV data of one key range to export files, and return these files.
+    """Write the RawKV data of the key range `brange` to export files, and return these files.
 
-    Errors from writing the files or from the progress callback `advance` are passed on.
+    `number` is the range's number, which appears in the file names. `saver` saves finished files to
+    the destination. `advance` receives the numbers of pairs and bytes written so far. Errors from
+    writing the files or from `advance` propagate to the caller.
     """
     files = RowFiles(task, number, brange, saver)
     bounds = brange.data_start_key, brange.data_end_key
@@ -268,8 +282,10 @@ def export_raw(
 
 
 def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
-    """Return the value of each scanned write record, whether inlined or stored
-    in the default CF.
+    """Return the value of each write CF record in `entries`, in order.
+
+    A short value is inlined in its record. The other values are stored in the default CF, and are
+    taken from `long_values`.
     """
     short = entries.short_values
     if not len(long_values):

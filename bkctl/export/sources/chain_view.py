@@ -24,8 +24,8 @@ _GROUP = 9
 
 
 class ChainView(Database):
-    """A read-only view of a backup chain's SST files that can be scanned like a
-    store's database.
+    """A read-only adapter that lets an export scan a backup chain as if it were
+    a store's RocksDB.
     """
 
     def __init__(self, spec: StorageSpec, names: Sequence[str], cipher: Cipher | None) -> None:
@@ -47,7 +47,10 @@ class ChainView(Database):
         Other column families must be read with `scan_columns`.
         """
         if family != "lock":
-            raise ValueError(f"column family {family} of a backup must be read with scan_columns")
+            raise ValueError(
+                f"internal error: column family {family} of a backup must be read with "
+                "scan_columns(); scan() supports only the lock column family"
+            )
         return _EmptyScan()
 
     def scan_columns(

@@ -45,7 +45,9 @@ _WRITE, _DEFAULT = "write", "default"
 
 
 class ChainContents:
-    """The tables and key ranges to export from a backup chain; implements `Contents`."""
+    """A backup chain as the source of an export: lists the tables and key
+    ranges, and exports them.
+    """
 
     minority: tuple[int, ...] = ()
     refused: tuple[RangeFailure, ...] = ()
@@ -54,7 +56,10 @@ class ChainContents:
     def __init__(
         self, spec: StorageSpec, reader: ChainReader, request: ExportRequest, cipher: Cipher | None
     ) -> None:
-        """Plan the export; raise UsageError if the chain does not have the requested data."""
+        """Select the tables and key ranges to export from the backup chain that `reader` reads.
+
+        Raise UsageError if the chain does not have the requested data.
+        """
         self._spec, self._request, self._cipher = spec, request, cipher
         meta = reader.newest[1]
         self.backups, self.end_ts = reader.backups, reader.end_ts
@@ -154,9 +159,10 @@ def chain_contents(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> Iterator[ChainContents]:
-    """Open a backup chain, and yield the tables and key ranges to export.
+    """Open a backup chain in the repository `spec`, and yield it as the source of an export.
 
-    `name`, `at` and `store_id` select the chain, as they do for `open_chain`.
+    The backup name `name`, the timestamp `at` and `store_id` select the chain, as they do for
+    `open_chain`.
     """
     with open_storage(spec) as storage:
         check_apart_from_backups(request.to, spec, storage)
@@ -194,7 +200,10 @@ def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
 
 
 def _live(file: BackupFile, has_plain_keys: bool) -> LiveFile:
-    """Describe a backup's SST file as if it belonged to a store, so that sizes can be estimated."""
+    """Convert the metadata of a backup's SST file to the form that describes a store's SST file.
+
+    This lets an export estimate the sizes of key ranges in a backup with the code used for stores.
+    """
     first = DATA_PREFIX + file.start_key
     if not has_plain_keys:
         # A file that starts before TiDB's meta keys usually contains only meta keys.

@@ -50,7 +50,7 @@ _LARGE, _SMALL = 64 << 20, 256 << 10
 
 
 class StoreContents:
-    """The tables and key ranges to export from store snapshots; implements `Contents`."""
+    """TiKV stores as the source of an export: lists the tables and key ranges, and exports them."""
 
     backups: tuple[str, ...] = ()
 
@@ -120,7 +120,7 @@ class StoreContents:
         return self._estimates[brange.view].of(brange)
 
     def close(self) -> None:
-        """Close the files that `size_of` opened."""
+        """Close the store files that were opened to estimate the sizes of key ranges."""
         for each in self._estimates:
             each.close()
 
@@ -140,8 +140,9 @@ class StoreContents:
     def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
         """Read the database and table definitions that TiDB keeps in the stores.
 
-        If they are unavailable and `may_be_missing` is set, return empty schemas. All keys are then
-        exported as key-value pairs.
+        `peek` opens a reader for TiDB's meta keys. If the definitions are unavailable and
+        `may_be_missing` is set, return empty schemas. All keys are then exported as key-value
+        pairs.
         """
         try:
             with peek() as schemas:

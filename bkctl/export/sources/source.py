@@ -42,11 +42,13 @@ class Contents(Protocol):
 
     @property
     def schemas(self) -> Schemas:
-        """The schemas of all tables, and at least the placement policies that they use."""
+        """The source's table definitions, and at least the placement policies
+        of exported tables.
+        """
 
     @property
     def refused(self) -> Sequence[RangeFailure]:
-        """The key ranges that planning has already found impossible to export."""
+        """The key ranges that are known to fail before the export starts, each with its reason."""
 
     @property
     def ranges(self) -> Sequence[BackupRange]:
@@ -58,7 +60,10 @@ class Contents(Protocol):
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored unencoded and without a timestamp."""
+        """Whether the source stores keys without memcomparable encoding and MVCC timestamp.
+
+        This is the case for RawKV data, except in API V2.
+        """
 
     @property
     def settings(self) -> Mapping[str, object]:
@@ -86,18 +91,25 @@ class Contents(Protocol):
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Export the unfinished key ranges. A range that fails is reported in
-        the returned result.
+        """Export the remaining key ranges in worker processes, and return the files and failed
+        ranges.
+
+        Arguments:
+        - `storage`: the storage that holds the export directory.
+        - `claimed`: that directory, with the key ranges that earlier attempts finished.
+        - `context`: the workers, and the callbacks for progress and cancellation.
+        - `specify`: a function that adds the export options to the task that the workers receive.
         """
 
 
 def tables_to_export(
     schemas: Schemas, request: ExportRequest, *, is_raw: bool, api_version: int
 ) -> tuple[ExportedTables, list[DatabaseInfo]]:
-    """Return the tables to export and their databases.
+    """Select the tables to export according to the request's filter; return them and their
+    databases.
 
-    Without a filter, the result includes the table `tikv.pairs` for keys outside TiDB's tables.
-    Raise UsageError if the filter selects no table.
+    Without a filter, the tables include `tikv.pairs`, an extra table for the keys outside TiDB's
+    tables. Raise UsageError if the filter selects no table.
     """
     if request.tables is not None and not schemas.tables:
         raise UsageError(

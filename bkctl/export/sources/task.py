@@ -40,7 +40,11 @@ class ExportTask(ExportSettings, frozen=True):
         return export_raw(self, number, brange, database, saver, advance)
 
     def note_current_store(self, view: int) -> None:
-        """Record which store the worker is reading; do nothing if it reads a backup chain."""
+        """Record that this worker is now reading the store with the index `view` in the task's
+        stores.
+
+        Do nothing if the export reads a backup chain instead of stores.
+        """
         if not self.chain:
             super().note_current_store(view)
 

@@ -15,9 +15,11 @@ _MAX_NAME_LENGTH = 64
 def with_unique_check_names(
     table: Table, table_name: str, taken: Set[str]
 ) -> tuple[Table, list[str]]:
-    """Rename the CHECK constraints whose lower-case names are in `taken`.
+    """Rename a table's CHECK constraints so that their names are unique within the database.
 
-    Return the table and a note for each new name. New names have TiDB's form, `orders_chk_1`.
+    `taken` has the lower-case names that other tables already use. New names have TiDB's form,
+    `<table_name>_chk_1`. Return the new table definition, and a warning for the user about each
+    rename.
     """
     own = {each.name.folded for each in table.constraints}
     if own.isdisjoint(taken):

@@ -37,7 +37,11 @@ _OPTIONS = {
 
 
 def differences(old: Table, new: Table) -> Iterator[str]:
-    """Yield each reason why the rows and indexes of `old` cannot be loaded into `new`."""
+    """Yield each schema difference that prevents restoring a table's rows and indexes.
+
+    `old` is the table's definition in the backup, and `new` is the table just created in the target
+    cluster.
+    """
     if (old.pk_is_handle, old.is_common_handle) != (new.pk_is_handle, new.is_common_handle):
         yield f"the primary key is {'not ' if old.is_clustered else ''}clustered"
     elif old.common_handle_version != new.common_handle_version:

@@ -28,31 +28,32 @@ def is_cached(table: TableInfo) -> bool:
     return bool(table.document.get("cache_table_status"))
 
 
-def change_between(then: TableInfo, now: TableInfo) -> str:
-    """Describe a schema change between two versions of a table that makes old rows incompatible.
+def change_between(in_backup: TableInfo, current: TableInfo) -> str:
+    """Describe the first schema change that makes a table's backed-up rows incompatible with it.
 
-    Only the first such change is described. Return an empty string if there is none.
+    `in_backup` is the table's definition in the backup, and `current` is its definition in the
+    cluster. Return an empty string if there is no such change.
     """
-    if is_changing(now):
+    if is_changing(current):
         return "an ALTER TABLE is running on the table right now"
-    if is_changing(then):
+    if is_changing(in_backup):
         return "an ALTER TABLE was running on the table when the backup was taken"
     for what, member, name, signature in (
         ("column", "cols", "name", _column),
         ("index", "index_info", "idx_name", _index),
     ):
-        before = {each.get("id"): each for each in _objects(then.document, member)}
-        after = {each.get("id"): each for each in _objects(now.document, member)}
+        before = {each.get("id"): each for each in _objects(in_backup.document, member)}
+        after = {each.get("id"): each for each in _objects(current.document, member)}
         for document in (after[key] for key in after.keys() - before.keys()):
             return f"{what} {_name(document, name)} was added"
         for document in (before[key] for key in before.keys() - after.keys()):
             return f"{what} {_name(document, name)} was dropped"
         for key, document in before.items():
-            if signature(document, then) != signature(after[key], now):
+            if signature(document, in_backup) != signature(after[key], current):
                 return f"{what} {_name(document, name)} was changed"
-    if _select_members(then.document, _HANDLE) != _select_members(now.document, _HANDLE):
+    if _select_members(in_backup.document, _HANDLE) != _select_members(current.document, _HANDLE):
         return "the primary key was changed"
-    if then.physical_ids != now.physical_ids:
+    if in_backup.physical_ids != current.physical_ids:
         return "the partitions were changed"
     return ""
 

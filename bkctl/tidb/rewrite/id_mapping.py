@@ -26,10 +26,14 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class MovedPart(Struct, frozen=True):
-    """The old and new key prefix of a table's rows, or of one index, in a restore to a new table.
+    """Describes how to move one group of keys when a table is restored under a new table ID.
 
-    Each partition has its own prefixes. `renumber` converts a stored row or index value to the new
-    table's column and partition IDs.
+    A group is either the rows or one index of a table or partition.
+
+    Fields:
+    - `old`: the table and index ID in the backup, which determine the old key prefix.
+    - `new`: the corresponding IDs in the new table.
+    - `renumber`: a function that gives a stored value the new column and partition IDs.
     """
 
     old: TablePart
@@ -38,7 +42,7 @@ class MovedPart(Struct, frozen=True):
 
     @property
     def has_rows(self) -> bool:
-        """Whether the key-value pairs are rows rather than index entries."""
+        """Whether the keys being moved are table rows rather than index entries."""
         return self.old.index_id is None
 
     def moved(self, raw_key: bytes) -> bytes:
@@ -49,10 +53,11 @@ class MovedPart(Struct, frozen=True):
 
 
 def moved_parts(old: Table, new: Table) -> list[MovedPart]:
-    """Map the key prefixes of a backed-up table's rows and indexes to those of the table `new`.
+    """Return how to rewrite the rows and each index of the backed-up table `old` for the table
+    `new`.
 
-    The result is sorted by new key prefix. Raise UsageError if a default value that must be written
-    into older rows cannot be encoded.
+    Each item has an old and a new key prefix, and the list is sorted by the new prefix. Raise
+    UsageError if a default value that must be written into older rows cannot be encoded.
     """
     ids = _column_ids(old, new)
     partitions = {
@@ -84,8 +89,10 @@ def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
 
 
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
-    """Yield each index of `old` that is copied from the backup, with the
-    matching index of `new`.
+    """Yield the indexes whose entries are copied from the backup rather than rebuilt.
+
+    Each item pairs an index of the backed-up table `old` with the same index of the re-created
+    table `new`.
     """
     for index in old.indexes:
         other = same_index(index, new)
@@ -120,10 +127,11 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
 
 
 def _needs_fill(column: Column, created: Column) -> bool:
-    """Return whether the column's old default must be written into rows that do not store it.
+    """Return whether a restore must write a column's default into rows that predate the column.
 
-    This is the case if the old or the re-created column has a default for such rows, because the
-    new table could otherwise show a different value.
+    Such rows do not store the column, and TiDB shows its original default for them. If the
+    backed-up `column` or the re-created column `created` has such a default, the new table could
+    otherwise show a different value.
     """
     defaults = (column.origin_default, column.origin_default_bit)
     return (

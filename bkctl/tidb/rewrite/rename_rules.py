@@ -45,7 +45,8 @@ class Renames(Struct, frozen=True):
                 )
             if any(len(each) > _MAX_LENGTH for each in names):
                 raise UsageError(
-                    f"--rename {text!a}: names can have {_MAX_LENGTH} characters at most"
+                    f"--rename {text!a}: names can have {_MAX_LENGTH} characters at most; choose "
+                    "a shorter database or table name"
                 )
             database, table, new_database, new_table = names
             is_known = (
@@ -64,7 +65,9 @@ class Renames(Struct, frozen=True):
         return cls(databases, tables)
 
     def of(self, database: str, table: str) -> TableName:
-        """Return the new database and table name of a table."""
+        """Return the database and table name that a table has after the `--rename` rules are
+        applied.
+        """
         found = self.tables.get((database.lower(), table.lower()))
         return found or (self.databases.get(database.lower(), database), table)
 
@@ -96,9 +99,9 @@ class Renames(Struct, frozen=True):
 
 
 def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:
-    """Replace the qualified table names in an SQL fragment stored by TiDB.
+    """Apply table renames to the qualified table names in SQL text that TiDB stored.
 
-    `names` maps old names in lower case to new names, as in Renames.
+    `names` maps each old (database, table) name, in lower case, to the new one.
     """
 
     def renamed(match: re.Match[str]) -> str:

@@ -43,8 +43,13 @@ Fills = Mapping[int, "StoredValue | None"]
 class _Head(Struct, frozen=True):
     """A plan for rewriting a row in TiDB's row format 2 with new column IDs.
 
-    All rows with the same header share one plan. Each item of `order` is the position of a value in
-    the old row, or a default value to insert.
+    All rows with the same header share one plan.
+
+    Fields:
+    - `old_count`: the number of non-NULL values in the old row.
+    - `order`: for each new value, its position in the old row, or the default value to insert.
+    - `valued`: the new IDs of the non-NULL columns.
+    - `nulls`: the new IDs of the NULL columns.
     """
 
     old_count: int
@@ -59,9 +64,11 @@ class _Head(Struct, frozen=True):
 
 
 class RowIds:
-    """Replaces the old column IDs in rows with new ones.
+    """Rewrites the column IDs in backed-up rows to those of the re-created table.
 
-    Values of columns without a new ID, which were dropped or are not yet public, are removed.
+    `ids` maps old column IDs to new ones. Values of other columns, which were dropped or are still
+    being added, are removed. `fills` has, by new column ID, the defaults to write into rows that do
+    not store that column.
     """
 
     def __init__(self, ids: Mapping[int, int], fills: Fills) -> None:
@@ -172,7 +179,7 @@ class EntryIds:
 
 
 def without_checksum(row: bytes) -> bytes:
-    """Return a row without its checksum, and otherwise unchanged."""
+    """Remove TiDB's optional row checksum from an encoded row, and leave the rest unchanged."""
     if row[:1] != bytes([_FORMAT_2]) or not row[1] & _CHECKSUM:
         return row
     is_large = row[1] & _LARGE

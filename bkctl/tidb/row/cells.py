@@ -12,7 +12,10 @@ SLACK = 16
 
 
 class DamagedRowError(CorruptionError):
-    """A corrupt row or column value; `row` is the row's index in its batch."""
+    """An error raised for a corrupt table row or column value.
+
+    `row` is the index of that row in the batch of rows being decoded.
+    """
 
     def __init__(self, row: int, what: str) -> None:
         super().__init__(what)
@@ -23,7 +26,13 @@ class DamagedRowError(CorruptionError):
 
 
 class Cells(Struct, frozen=True):
-    """One column of a batch of rows; a value is empty where it is NULL or missing from the row."""
+    """The values of one column in a batch of table rows.
+
+    Fields, each with one element per row:
+    - `values`: the encoded value, which is empty if it is NULL or missing.
+    - `is_null`: whether the value is NULL.
+    - `is_missing`: whether the row does not store the column, as when it was added later.
+    """
 
     values: ByteStrings
     is_null: Mask

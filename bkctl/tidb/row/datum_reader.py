@@ -40,14 +40,18 @@ class DatumReader:
 
     @cached_property
     def data(self) -> U8:
-        """The buffer that holds the decoded column values. Access it only after the last read."""
+        """The buffer into which the offsets returned by `read` point.
+
+        It is built on first access, so access it only after all column values have been read.
+        """
         return np.concatenate((*self._buffers, np.zeros(SLACK, np.uint8)))
 
     def read(self, places: I64, at: I64) -> Found:
-        """Read one column value of any type from each of the rows `places`, at the offsets `at`.
+        """Read one column value of any type from each of several rows.
 
-        Return the values' offsets in `data`, their lengths (-1 for NULL), and their end offsets in
-        the rows.
+        `places` has the indexes of these rows, and `at` has the offset at which to read in each.
+        Return three arrays: the values' offsets in `self.data`, their lengths (-1 for NULL), and
+        the offsets at which the rows continue.
         """
         self.check(places, at + 1)
         flags = self._data[at]
@@ -63,7 +67,11 @@ class DatumReader:
         return starts, sizes, ends
 
     def varints(self, places: I64, at: I64) -> tuple[U64, I64]:
-        """Read one unsigned varint from each selected row; return the numbers and end offsets."""
+        """Read one unsigned varint from each of several rows; return the numbers and their end
+        offsets.
+
+        `places` has the indexes of these rows, and `at` has the offset at which to read in each.
+        """
         self.check(places, at + 1)
         first = self._data[at]
         if (first <= _PART).all():
@@ -82,14 +90,21 @@ class DatumReader:
         return numbers, at + sizes
 
     def check(self, places: I64, ends: I64) -> None:
-        """Raise DamagedRowError if any offset in `ends` is past the end of its row."""
+        """Raise DamagedRowError if a read would run past the end of a row.
+
+        `places` has the indexes of the rows being read, and `ends` has the offset at which each
+        read ends.
+        """
         if (is_over := ends > self.ends[places]).any():
             raise DamagedRowError(int(places[is_over.argmax()]), "the row is truncated")
 
     def _read_with_flag(self, flag: int, places: I64, at: I64) -> Found:
-        """Read one column value from each selected row, where all values have the type `flag`.
+        """Read one column value from each of several rows, where all values have the type flag
+        `flag`.
 
-        `at` has the offsets just after the type flags.
+        `places` has the indexes of these rows, and `at` has the offsets just after their type
+        flags. Return the values' offsets in `self.data`, their lengths, and their end offsets in
+        the rows.
         """
         if flag == NULL:
             return at, np.full_like(at, -1), at
@@ -118,7 +133,11 @@ class DatumReader:
         return self._one_by_one(places, at)
 
     def _sorted_texts(self, places: I64, at: I64) -> Found:
-        """Decode one string from each selected row, in TiDB's order-preserving key encoding."""
+        """Decode one memcomparable string from each of the rows with the indexes `places`.
+
+        `at` has the offset of each string. Return the decoded strings' offsets in `self.data`,
+        their lengths, and their end offsets in the rows.
+        """
         groups, rows = np.zeros_like(at), np.arange(len(at))
         while len(rows):
             groups[rows] += 1
@@ -155,7 +174,11 @@ class DatumReader:
         return (*self._add(np.frombuffer(b"".join(values), np.uint8), sizes), np.array(ends))
 
     def _add(self, converted: U8, sizes: I64) -> tuple[I64, I64]:
-        """Append converted values to the buffer, and return their start offsets and lengths."""
+        """Append re-encoded column values to `self.data`, and return their offsets and lengths
+        there.
+
+        `converted` has the values back to back, and `sizes` has the length of each.
+        """
         starts = self._size + np.cumsum(sizes) - sizes
         self._buffers.append(converted)
         self._size += len(converted)

@@ -86,7 +86,8 @@ def _decimal(data: bytes, at: int) -> tuple[bytes, int]:
     precision, scale = data[at : at + 2].ljust(2, b"\0")
     if scale > precision:
         raise CorruptionError(
-            f"a DECIMAL value is invalid: its scale {scale} exceeds its precision {precision}"
+            f"the stored row is corrupt: a DECIMAL value is invalid: its scale {scale} exceeds "
+            f"its precision {precision}"
         )
     end = at + 2 + decimal_size(precision, scale)
     return data[at:end], end

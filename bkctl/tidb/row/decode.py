@@ -73,7 +73,11 @@ class StoredRows:
 
 
 def _group_by_shape(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
-    """Group format 2 rows by the size of their column IDs and their approximate column count."""
+    """Group rows of TiDB's row format 2 so that each group can be decoded with array operations.
+
+    `places` has the indexes of the rows to group. The rows of a group have column IDs of the same
+    size and a similar column count. Yield the row indexes and a decoder for each group.
+    """
     some = rows.take(places)
     if (is_short := some.lengths < _HEAD).any():
         raise _truncated_row(int(places[is_short.argmax()]))

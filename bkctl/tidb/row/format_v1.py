@@ -50,7 +50,11 @@ class OldRows:
         return Cells(ByteStrings(self.data, starts, lengths), is_null, is_missing)
 
     def _read_column(self, places: I64, at: I64) -> I64:
-        """Read the next column of the selected rows, and return the offsets that follow it."""
+        """Read one column ID and value from each of several rows, and record where the values are.
+
+        `places` has the indexes of these rows, and `at` has the offset at which to read in each.
+        Return the offsets of the next column.
+        """
         if (is_other := self._rows.data[at] != SIGNED).any():
             raise DamagedRowError(
                 int(places[is_other.argmax()]), "the row has a column value without a column ID"

@@ -20,9 +20,12 @@ _HEAD = 6
 class NewRows:
     """Locates column values in a batch of rows that are stored in TiDB's row format 2.
 
-    All rows must have the same header variant: `is_large` means 4-byte column IDs and offsets.
-    `counts` has each row's numbers of non-NULL and NULL columns. Every row takes as much memory as
-    the widest, so the rows should have similar column counts.
+    The constructor takes:
+    - `rows`: the encoded rows.
+    - `counts`: each row's numbers of non-NULL and NULL columns.
+    - `is_large`: whether column IDs and offsets take 4 bytes. All rows must agree in this.
+
+    Every row takes as much memory as the widest, so the rows should have similar column counts.
     """
 
     def __init__(self, rows: ByteStrings, counts: I64, *, is_large: bool) -> None:

@@ -53,7 +53,7 @@ class Handles:
 
     @cached_property
     def _parts(self) -> list[ByteStrings]:
-        """The values of the primary key's columns."""
+        """For each column of the clustered primary key, its values as decoded from the row keys."""
         reader, places = DatumReader(self._handles), np.arange(len(self._handles))
         at, found = self._handles.starts, []
         try:

@@ -31,7 +31,11 @@ use depends on its version and on AUTO_ID_CACHE, so the copy that has advanced f
 
 
 def with_counters(document: Mapping[str, object], counters: Counters) -> dict[str, object]:
-    """Return a copy of a TableInfo with the next values of AUTO_INCREMENT and other counters."""
+    """Return a copy of a table's JSON definition with the next values of its ID counters filled in.
+
+    `counters` has the values that TiDB stored for AUTO_INCREMENT, AUTO_RANDOM and other counters,
+    by kind of counter.
+    """
     result = {**document, "auto_inc_id": 1}
     flags = _auto_increment_flags(document)
     is_unsigned = bool(flags & _UNSIGNED)

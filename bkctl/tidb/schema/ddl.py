@@ -119,10 +119,10 @@ def conditional(marker: str, text: str) -> str:
 
 
 def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
-    """Return the SQL keyword for a value of a TiDB enum whose values start at `first`.
+    """Return the SQL keyword for `number`, a value of an enum in TiDB's table metadata.
 
-    `names` lists the keywords in order. For an unknown value, raises a UsageError that names the
-    enum as `what`.
+    `names` lists the keywords in order, starting with the one for the value `first`. For an unknown
+    value, raise a UsageError in which `what` describes the enum, such as "view algorithm".
     """
     if not first <= number < first + len(names):
         raise UsageError(
@@ -184,7 +184,10 @@ def default_statements(table: Table, name: str) -> Iterator[str]:
 
 
 def add_foreign_key(foreign_key: ForeignKey, name: str, to: str) -> str:
-    """Return the ALTER TABLE that adds a foreign key from `name` to `to`, both already quoted."""
+    """Return the ALTER TABLE statement that adds a foreign key to the table `name`.
+
+    `to` is the referenced table. Both names must already be quoted.
+    """
     return f"ALTER TABLE {name} ADD {foreign_key_clause(foreign_key, to)}"
 
 
@@ -263,7 +266,10 @@ def type_of(kind: FieldType) -> str:
     names = _NAMES | _BINARY_NAMES if kind.charset == "binary" else _NAMES
     name = names.get(kind.kind)
     if name is None:
-        raise UsageError(f"the table has a column of type {kind.kind}, which is unknown to bkctl")
+        raise UsageError(
+            f"the table has a column of type {kind.kind}, which is unknown to bkctl; a newer "
+            "TiDB may have introduced this type code"
+        )
     if kind.kind in (_ENUM, _SET):
         name += f"({','.join(string_literal(each) for each in kind.elements or ())})"
     elif kind.kind in (_TIMESTAMP, _DATETIME, _TIME):
@@ -344,7 +350,8 @@ def index_definition(table: Table, index: Index) -> str:
     """Return the SQL clause that defines an index, for CREATE TABLE or ALTER TABLE ... ADD."""
     if index.is_columnar:
         raise UsageError(
-            f"the table has an index {index.name.text!a} of a kind that only TiFlash supports"
+            f"the table has an index {index.name.text!a} of a kind that only TiFlash supports "
+            "(vector, inverted or full-text), which bkctl cannot re-create"
         )
     parts = []
     for each in index.columns:

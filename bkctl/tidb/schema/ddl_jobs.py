@@ -46,12 +46,12 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the job took effect."""
+        """Whether the DDL job took effect, rather than being cancelled or rolled back."""
         return self.state in _SUCCEEDED
 
     @property
     def resulting_ids(self) -> set[int]:
-        """The IDs of the job's tables and of their partitions after the job."""
+        """The table and partition IDs that the tables affected by this DDL job have after it."""
         outcome = self.outcome or _Outcome()
         tables = [table for table in (outcome.table, *(outcome.tables or ())) if table]
         return {table.id for table in tables} | {
@@ -60,7 +60,9 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def creates_tables(self) -> bool:
-        """Whether the job creates its tables and partitions under new IDs, as TRUNCATE does."""
+        """Whether the DDL job gives its tables and partitions new IDs, as
+        CREATE and TRUNCATE do.
+        """
         return self.type in _CREATE | _REPARTITION or self.type == _TRUNCATE_TABLE
 
     @property

@@ -45,7 +45,7 @@ Document = dict[str, object]
 
 
 class DatabaseInfo(Struct, frozen=True):
-    """A database's ID and name, with its complete DBInfo."""
+    """A TiDB database: its ID, its name, and its full definition (DBInfo) as parsed JSON."""
 
     id: int
     name: str
@@ -58,13 +58,14 @@ class DatabaseInfo(Struct, frozen=True):
 
 
 class TableInfo(Struct, frozen=True, dict=True):
-    """A table, view or sequence found in TiDB's metadata.
+    """A table, SQL view or sequence found in TiDB's metadata.
 
-    `stored` is its definition as JSON. `partitions` is empty if the table is not partitioned.
-    `indexes` omits indexes that are being added or dropped.
-
-    If the definition cannot be read, `problem` says why. Only the database and possibly the name
-    are known then.
+    Fields:
+    - `stored`: its definition as JSON.
+    - `partitions`: the partitions' IDs and names; empty if the table is not partitioned.
+    - `indexes`: the indexes' IDs and names, except those being added or dropped.
+    - `problem`: why the definition cannot be read, or empty. If it is set, only the database
+      and possibly the name are known.
     """
 
     database: DatabaseInfo
@@ -146,10 +147,10 @@ class SchemaReader:
         return None
 
     def all_tables(self, *, keep_unreadable: bool = False) -> Iterator[TableInfo]:
-        """Yield the tables of all databases, including TiDB's own, from a single scan.
+        """Yield the tables of all databases, including TiDB's system databases, from a single scan.
 
-        With `keep_unreadable`, a table whose TableInfo cannot be read is yielded with its `problem`
-        set. Otherwise it raises CorruptionError.
+        A table whose definition cannot be read raises CorruptionError. With `keep_unreadable`, it
+        is yielded instead, with the reason in its `problem` field.
         """
         ranges = sorted((*_tables_of(each), number) for number, each in enumerate(self.databases))
         starts = [start for start, _, _ in ranges]
@@ -225,7 +226,7 @@ def read_database(data: bytes) -> DatabaseInfo:
 
 
 def read_table(database: DatabaseInfo, data: bytes) -> TableInfo:
-    """Parse a TableInfo from backupmeta."""
+    """Parse `data`, the JSON definition of a table of `database` as backupmeta stores it."""
     return _table(database, data, b"TableInfo")
 
 

@@ -25,9 +25,11 @@ _MARKS = frozenset({"", "_", ":"})
 class _Meaning(Struct, frozen=True):
     """One way to interpret a key that the user wrote with a table name, such as `shop.orders_r7`.
 
-    `id` is the table or partition ID, and `rest` is the text after the name. `written` is the key
-    with numeric IDs in place of names. `raw_key` is the raw user key, or None if the key is
-    invalid.
+    Fields:
+    - `id`: the ID of the named table or partition.
+    - `rest`: the text after the name, such as `_r7`.
+    - `written`: the key with numeric IDs in place of names, such as `t100_r7`.
+    - `raw_key`: the raw user key, or None if the key is invalid.
     """
 
     table: TableInfo
@@ -102,7 +104,10 @@ class NamedKeys:
 
 
 def may_be_in(database: str, texts: Sequence[str]) -> bool:
-    """Return whether any of `texts` starts with this database's name and a dot."""
+    """Return whether any of the user-written keys `texts` may name a table in `database`.
+
+    This is the case if the key starts with the database's name and a dot, as in `shop.orders_r7`.
+    """
     return any(_strip_name(f"{database}.", text) is not None for text in texts)
 
 
@@ -112,8 +117,10 @@ def _strip_name(name: str, text: str) -> str | None:
 
 
 def _with_number(table: TableInfo, rest: str) -> str:
-    """Replace the index name in `rest`, the part of a key after the table name,
-    with the index ID.
+    """Convert an index name in a user-written key to its ID, such as `:by_day` to `_i2`.
+
+    `rest` is the text of the key after the table name. It is returned unchanged if it names no
+    index of `table`.
     """
     if rest.startswith(":"):
         # If both `by` and `by_day` match, prefer the longer name.
@@ -125,7 +132,12 @@ def _with_number(table: TableInfo, rest: str) -> str:
 
 
 def _span(text: str, meaning: _Meaning) -> tuple[bytes, bytes]:
-    """Return the key range of a partition, or of a table with all its partitions."""
+    """Return the key range of the partition, or the table with all its partitions, that `text`
+    names.
+
+    `meaning` is `text` resolved to a table or partition ID. Raise UsageError if the table's
+    partitions are not adjacent in the key space.
+    """
     table = meaning.table
     ids = sorted(table.physical_ids) if meaning.id == table.id else [meaning.id]
     if ids[-1] - ids[0] >= len(ids):

@@ -44,10 +44,11 @@ def restart_statements(table: Table, name: str) -> list[str]:
 
 
 def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
-    """Return whether a CYCLE sequence has wrapped around to values that START no longer determines.
+    """Return whether re-creating a CYCLE sequence requires making it wrap around once.
 
-    After wrapping around, a sequence counts from MINVALUE, or from MAXVALUE if it descends. The
-    result is False if counting from that bound gives the same values as counting from START.
+    A sequence counts its steps from START until it wraps around, and afterwards from MINVALUE
+    (MAXVALUE if it descends). Return True if it has wrapped around and the two ways of counting
+    give different values.
     """
     bound = sequence.min_value if sequence.increment > 0 else sequence.max_value
     if not sequence.is_cycle or (sequence.start - bound) % sequence.increment == 0:

@@ -273,7 +273,7 @@ class Table(Struct, frozen=True):
 
     @property
     def indexes(self) -> list[Index]:
-        """The public indexes, without those that are being added or dropped."""
+        """The table's indexes, except those that are being added or dropped."""
         return [each for each in self.index_info or () if each.state == PUBLIC]
 
     @property
@@ -318,15 +318,16 @@ class Table(Struct, frozen=True):
         return []
 
 
-def read_model(document: Document, shown: str) -> Table:
-    """Convert a TableInfo document to a Table; raise CorruptionError if it is invalid.
+def read_model(document: Document, table_name: str) -> Table:
+    """Convert a table's JSON definition (TiDB's TableInfo) to a typed `Table`.
 
-    `shown`, if not empty, names the table in the error.
+    Raise CorruptionError if the definition is invalid. `table_name`, if not empty, identifies the
+    table in that error.
     """
     try:
         table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:
-        subject = f"table {shown}: " if shown else ""
+        subject = f"table {table_name}: " if table_name else ""
         raise CorruptionError(
             f"{subject}the table's metadata is not a valid TableInfo ({e})"
         ) from None

@@ -56,7 +56,7 @@ class TableHead(Struct, frozen=True):
 
     @property
     def indexes(self) -> tuple[Named, ...]:
-        """The public indexes, without those that are being added or dropped."""
+        """The IDs and names of the table's indexes, except those being added or dropped."""
         return tuple(
             Named(each.id, each.name.text) for each in self.index_info or () if each.state == PUBLIC
         )
@@ -70,7 +70,11 @@ _DECODER = msgspec.json.Decoder(TableHead)
 
 
 def read_name(data: bytes) -> str | None:
-    """Return the name in a TableInfo that may otherwise be unreadable, or None if it has none."""
+    """Extract only the table name from a table's JSON definition, whose other fields may be
+    invalid.
+
+    Return None if the name cannot be read either.
+    """
     try:
         return msgspec.json.decode(data, type=_NameOnly).name.text
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):

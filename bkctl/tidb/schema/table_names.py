@@ -27,7 +27,9 @@ class TableNames(Struct, frozen=True):
 
     @classmethod
     def of(cls, tables: Iterable[TableInfo]) -> TableNames:
-        """Return the names of the given tables and of their partitions and indexes."""
+        """Build the lookup from IDs to names for the given tables, their partitions and their
+        indexes.
+        """
         names = cls()
         for table in tables:
             names.add(table)

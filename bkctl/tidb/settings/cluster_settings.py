@@ -62,9 +62,14 @@ class TtlTable(Struct, frozen=True):
 class ClusterSettings(Struct, frozen=True):
     """The TiDB settings in a backup that need further action after its keys are restored.
 
-    `policy_uses` is keyed by placement policy ID. `unreadable_tables` are messages about table
-    schemas that could not be read, and `problems` are messages about other metadata that could not
-    be interpreted.
+    Fields:
+    - `resource_groups`: the resource groups, which PD must be told about.
+    - `policies`: the placement policies, by ID.
+    - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
+    - `tiflash_replicas`, `attributes`, `auto_increments`: SQL that reapplies these settings.
+    - `ttl_tables`: the tables whose expired rows TiDB deletes automatically.
+    - `unreadable_tables`: messages about table schemas that could not be read.
+    - `problems`: messages about other metadata that could not be interpreted.
     """
 
     resource_groups: list[ResourceGroup] = field(default_factory=list)
@@ -161,7 +166,10 @@ def _read_hash(
     for raw_key, value in records(*hash_range(key)):
         try:
             if value[:1] != b"\0":
-                raise ValueError("the stored setting's format version is unknown")
+                raise ValueError(
+                    "the stored setting's format version is unknown; its definition is "
+                    "corrupt or was written by a newer TiDB"
+                )
             document = msgspec.json.decode(value[1:], type=dict[str, object])
             entry = msgspec.convert(document, kind)
         except _DECODE_ERRORS as e:
@@ -179,7 +187,11 @@ def _read_hash(
 
 
 def _unknown_options(document: Mapping[str, object], known: Struct) -> Iterator[str]:
-    """Yield the names of the JSON fields that are set in `document` but not defined in `known`."""
+    """Yield the options of a stored resource group or placement policy that bkctl does not know.
+
+    These are the fields that are set in the JSON `document` but absent from `known`, its parsed
+    form.
+    """
     for name, value in document.items():
         if name not in known.__struct_fields__:
             if value:

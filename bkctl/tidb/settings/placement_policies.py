@@ -168,7 +168,10 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
         return
     regions = sorted(each.strip() for each in listed.split(","))
     if primary not in regions:
-        raise UnsupportedPolicyError("the policy's PRIMARY_REGION is not one of its REGIONS")
+        raise UnsupportedPolicyError(
+            "the policy's PRIMARY_REGION is not one of its REGIONS, so bkctl cannot derive "
+            "PD placement rules from it"
+        )
     schedule = policy.schedule.lower()
     if schedule in ("", "even"):
         in_primary = -(-replicas // len(regions))
@@ -205,8 +208,9 @@ def _constraint_rules(policy: PlacementPolicy) -> Iterator[Rule]:
 
 
 def _role_rules(role: str, count: int, text: str, common: list[str]) -> list[Rule]:
-    """Return the placement rules for the replicas of one role, given its constraints in `text`.
+    """Return the PD placement rules for the replicas of one role, such as voter or learner.
 
+    `text` has the role's label constraints in YAML, and `common` has the constraints for all roles.
     A YAML list gives one rule for `count` replicas. A YAML dictionary gives one rule per entry.
     """
     if not _is_dictionary(text):
@@ -263,7 +267,9 @@ def _is_dictionary(text: str) -> bool:
 
 
 def _parse_list(text: str) -> list[str]:
-    """Return the items of a YAML flow sequence; an empty text has none."""
+    """Parse a YAML list such as `[+disk=ssd, -zone=a]` into its items; empty
+    text gives no items.
+    """
     if text.strip() and not _LIST.fullmatch(text.strip()):
         raise _unsupported_syntax(text)
     return [_unquote(item) for item in re.findall(_SCALAR, text)]

@@ -91,9 +91,10 @@ def _physical_ids(table: TableHead) -> dict[str, int]:
 
 
 def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) -> bool:
-    """Update `found` with the attributes that a DDL job's `ALTER TABLE … ATTRIBUTES` set.
+    """Replay the `ALTER TABLE … ATTRIBUTES` statement of a DDL job.
 
-    Return False if the statement cannot be interpreted.
+    `found` maps table and partition IDs to their attributes so far, and is updated in place. Return
+    False if the statement cannot be interpreted.
     """
     tokens = [match[0] for match in _TOKEN.finditer(job.query) if not match["comment"]]
     if len(tokens) < 3 or tokens[-2].upper() != "ATTRIBUTES":
@@ -112,7 +113,11 @@ def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) 
 
 
 def _follow_new_ids(found: dict[int, Attributes], job: _Job, table: TableHead) -> None:
-    """Update the attributes in `found` after a DDL job changed a table's ID or partition IDs."""
+    """Move table attributes to the new IDs that a TRUNCATE or EXCHANGE PARTITION job assigned.
+
+    `found` maps table and partition IDs to their attributes, and is updated in place. `table` is
+    the table as it is after the DDL job.
+    """
     ids = _physical_ids(table)
     names = {physical_id: name for name, physical_id in ids.items()}
     for old_id, attributes in list(found.items()):

@@ -15,21 +15,22 @@ from bkctl.tidb.values.int_text import digits, with_signs
 _GROUP, _GROUP_SIZE = 9, 4
 
 
-def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
-    """Format stored DECIMAL values as text, with up to `whole` integer digits and `scale` decimals.
+def decimal_lines(stored: U8, integer_digits: int, scale: int) -> ByteStrings:
+    """Format DECIMAL values, given in TiDB's binary encoding, as text.
 
-    `stored` is a byte matrix with one value per row. It is modified in place.
+    All values have up to `integer_digits` digits before the decimal point and `scale` digits after
+    it. `stored` is a byte matrix with one value per row, and is modified in place.
     """
     is_negative = stored[:, 0] < 0x80
     stored ^= np.where(is_negative, 0xFF, 0).astype(np.uint8)[:, None]
     stored[:, 0] ^= 0x80
     # The layout is a sign, at least one integer digit, the point and the fraction.
-    point = 1 + max(whole, 1)
+    point = 1 + max(integer_digits, 1)
     lines = np.full((len(stored), point + 1 + scale), ord("."), np.uint8)
     lines[:, 1] = ord("0")
     at, place, total = 0, 1, np.zeros(len(stored), np.int64)
-    for count in _groups(whole, scale):
-        place = point + 1 if place == 1 + whole else place
+    for count in _groups(integer_digits, scale):
+        place = point + 1 if place == 1 + integer_digits else place
         width = (count + 1) // 2 if count < _GROUP else _GROUP_SIZE
         number = stored[:, at].astype(np.int64)
         for column in range(at + 1, at + width):
@@ -42,8 +43,8 @@ def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
     return with_signs(lines, is_digit.argmax(axis=1) + 1, ends, is_negative & (total > 0))
 
 
-def _groups(whole: int, scale: int) -> list[int]:
+def _groups(integer_digits: int, scale: int) -> list[int]:
     """Return the sizes of the digit groups in which TiDB stores a DECIMAL, from left to right."""
-    head = [whole % _GROUP] if whole % _GROUP else []
+    head = [integer_digits % _GROUP] if integer_digits % _GROUP else []
     tail = [scale % _GROUP] if scale % _GROUP else []
-    return head + [_GROUP] * (whole // _GROUP + scale // _GROUP) + tail
+    return head + [_GROUP] * (integer_digits // _GROUP + scale // _GROUP) + tail

@@ -109,7 +109,10 @@ def unsigned(values: ByteStrings) -> U64:
 
 
 def _shifted(values: ByteStrings) -> U64:
-    """Load each little-endian integer into the highest bytes of a 64-bit word."""
+    """Load each little-endian integer of up to 8 bytes into the highest bytes of a 64-bit word.
+
+    The caller shifts the words right, which extends signed and unsigned integers to 64 bits.
+    """
     if (is_long := values.lengths > 8).any():
         raise DamagedRowError(int(is_long.argmax()), "an integer value is longer than 8 bytes")
     read = gather(values.data, values.starts, 8).view("<u8").ravel()
@@ -188,7 +191,8 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
 
 
 def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> ByteStrings:
-    """Format floating-point numbers with the fewest digits that identify them.
+    """Format FLOAT (`is_single`) or DOUBLE values as text, with the fewest digits that identify
+    them.
 
     With `is_short`, very large and very small FLOAT values are rounded to six digits, as in MySQL.
     """
@@ -329,7 +333,7 @@ def _of_numbers(numbers: I64 | U64) -> ByteStrings:
 
 
 def _lines(rows: U8, width: int) -> ByteStrings:
-    """Return the first `width` characters of each row of a byte matrix as strings."""
+    """Convert a byte matrix with one line of text per row to strings of the first `width` bytes."""
     count, stride = rows.shape
     starts, lengths = np.arange(count) * stride, np.full(count, width, np.int64)
     return ByteStrings(rows.ravel(), starts, lengths, width, stride=stride)

@@ -39,7 +39,10 @@ def _stored(value: object) -> tuple[int, bytes]:
 
 
 def _container(names: list[bytes], members: list[object]) -> bytes:
-    """Encode a JSON object or array: the offsets of its keys and values, then their data."""
+    """Encode an object with the keys `names`, or an array, in TiDB's binary JSON format.
+
+    `members` are the values. The encoding has the offsets of the keys and values, then their data.
+    """
     head, data = b"", b""
     begin = 8 + 6 * len(names) + 5 * len(members)
     for name in names:

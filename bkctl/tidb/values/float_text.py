@@ -71,10 +71,10 @@ def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStri
 
 
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
-    """Format the floats that need only a few digits, as a fast path.
+    """Format floats as text with a fast method that works only for those that need few digits.
 
-    Return a text for every float, and the indexes of the floats that need more digits. The caller
-    must replace the texts at these indexes.
+    Return one string per float, and the indexes of the floats for which the method does not work.
+    The strings at these indexes are placeholders that the caller must replace.
     """
     whole, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)

@@ -24,11 +24,13 @@ def digits(numbers: I64 | U64, width: int) -> U8:
 def number_texts(
     whole: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
 ) -> ByteStrings:
-    """Format a batch of numbers as decimal text.
+    """Format a batch of numbers as decimal text, such as `-12.50`.
 
-    `whole` has the absolute integer parts, and `is_negative` has the signs. The optional
-    `fractions` are integers with `max(places)` digits. `places` says how many of these digits each
-    number shows.
+    Arguments:
+    - `whole`: the absolute value of each number's integer part.
+    - `is_negative`: whether each number is negative.
+    - `fractions`: each number's fractional digits, as an integer with `max(places)` digits.
+    - `places`: how many of these fractional digits each number shows.
     """
     sizes = np.ones(len(whole), np.int64)
     for power in _POWERS[: len(str(int(whole.max(initial=0)))) - 1]:

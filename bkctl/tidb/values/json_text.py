@@ -130,8 +130,9 @@ class _Document:
     def typed_values(self) -> Iterator[TypedValue]:
         """Yield the dates, times and binary strings in the JSON document.
 
-        The document must already have been validated by `text()`. Use a separate instance for that,
-        because both methods count against the limit on bytes read.
+        Call this only for a document that `text()` has converted without error, but on a new
+        `_Document`. Each instance limits the bytes it reads to the document's size, which allows
+        only one pass.
         """
         data = self._data
         pending = [("$", data[0], 1)]
@@ -182,7 +183,11 @@ class _Document:
         return ["".join((*shown, end)), *reversed(pieces)]
 
     def _names(self, at: int, count: int) -> Iterable[str]:
-        """Return the text that precedes each value of an object: a separator and the quoted key."""
+        """Return the text to write before each value of a JSON object: a separator and the quoted
+        key.
+
+        The object is at offset `at` of the binary document, and has `count` members.
+        """
         places = self._take(at + 8, 6 * count)
         (first,), (last, size) = _COUNT.unpack_from(places), _NAME.unpack(places[-6:])
         text = self._take(at + first, last + size - first)
@@ -220,7 +225,10 @@ class _Document:
 
 @lru_cache(_KNOWN_NAMES)
 def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
-    """Format an object's keys; cached, because the documents in a column mostly share keys."""
+    """Format the keys of a binary JSON object as the text to write before each of its values.
+
+    The result is cached, because the documents in a column mostly have the same keys.
+    """
     named, first = [], int.from_bytes(places[:4], "little")
     for begin, size in _NAME.iter_unpack(places):
         if begin < first or begin - first + size > len(text):

@@ -32,8 +32,9 @@ class UnsupportedTableError(UsageError):
 class _Layout(Struct, frozen=True):
     """The JSON fields that bkctl knows for one kind of TiDB schema object, such as a column.
 
-    `limits` has the highest known value of each version or enumeration, and `children` has the
-    layouts of nested objects.
+    It is used to detect tables with features of a newer TiDB. `limits` has the highest known value
+    of each version or enum field. `children` has the same description for each field that holds
+    nested objects.
     """
 
     fields: str
@@ -92,7 +93,10 @@ _TABLE = _Layout(
 
 
 def read_known_model(document: Document) -> Table:
-    """Read a TableInfo; raise UnsupportedTableError if it is invalid or has an unknown feature."""
+    """Parse a table's JSON definition, and check that bkctl knows every feature that it uses.
+
+    Raise UnsupportedTableError if the definition is invalid or has an unknown feature.
+    """
     if unknown := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
         raise UnsupportedTableError(
             f"the table's metadata has {', '.join(unknown)}, which this version of bkctl does not "
@@ -190,7 +194,10 @@ def _find_broken_indexes(table: Table) -> list[Index]:
 
 
 def _find_inconsistency(table: Table) -> str:
-    """Return why the rows of a table cannot be interpreted, or an empty string."""
+    """Describe a contradiction in a table's definition that prevents decoding its rows.
+
+    Return an empty string if the definition is consistent.
+    """
     if any(index.is_primary for index in _find_broken_indexes(table)):
         return "the primary key refers to a column that does not exist"
     needs_key = table.is_clustered or table.auto_random_bits

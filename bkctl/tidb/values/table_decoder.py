@@ -39,8 +39,12 @@ def data_columns(table: Table) -> list[Column]:
 class TableRows:
     """Decodes a batch of a table's rows, one column at a time.
 
-    `handles` has the row ID or primary key that ends each row's key, and `rows` has the stored
-    values. A row that does not match the table's definition raises DamagedRowError.
+    The constructor takes:
+    - `table`: the table's definition.
+    - `handles`: the encoded row ID or primary key at the end of each row's key.
+    - `rows`: the value stored under each row's key.
+
+    A row that does not match the table's definition raises DamagedRowError.
     """
 
     def __init__(self, table: Table, handles: ByteStrings, rows: ByteStrings) -> None:
