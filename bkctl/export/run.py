@@ -240,9 +240,9 @@ def _describe_widened(table: ExportedTable, columns: Iterable[int]) -> str:
         else:
             why = "as bytes (because of text that is not valid UTF-8)"
         names_by_reason.setdefault(why, []).append(each.name.text)
-    shown = " and ".join(f"{', '.join(names)} {why}" for why, names in names_by_reason.items())
+    details = " and ".join(f"{', '.join(names)} {why}" for why, names in names_by_reason.items())
     return (
-        f"table {table.shown_name}: exporting column {shown}, since the usual Parquet type "
+        f"table {table.shown_name}: exporting column {details}, since the usual Parquet type "
         "cannot hold all values"
     )
 

@@ -23,7 +23,7 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 _BINARY = "binary"
 _MOST_INT64_DIGITS, _MOST_128_DIGITS = 18, 38
 _DECIMAL_LENGTH = 10
-_WHOLE = {
+_ARROW_INTEGERS = {
     kinds.TINY: (pa.int8(), pa.uint8()),
     kinds.SHORT: (pa.int16(), pa.uint16()),
     kinds.INT24: (pa.int32(), pa.uint32()),
@@ -72,10 +72,10 @@ def type_of(column: Column, *, is_wide: bool = False) -> pa.DataType:
     64 bits for integers.
     """
     kind = column.type.kind
-    if kind in _WHOLE:
+    if kind in _ARROW_INTEGERS:
         if is_wide:
             return pa.int64()
-        return _WHOLE[kind][bool(column.type.flags & UNSIGNED)]
+        return _ARROW_INTEGERS[kind][bool(column.type.flags & UNSIGNED)]
     if kind == kinds.DECIMAL:
         precision = column.type.length if column.type.length > 0 else _DECIMAL_LENGTH
         decimal = pa.decimal128 if precision <= _MOST_128_DIGITS else pa.decimal256
@@ -131,10 +131,10 @@ def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa
     if kind == kinds.VECTOR:
         vectors = zip(is_null.tolist(), _vectors(values), strict=True)
         return pa.array([None if has_none else vector for has_none, vector in vectors], wanted)
-    shown = kinds.texts(column, values)
+    formatted = kinds.texts(column, values)
     if kind == kinds.JSON:
-        return pa.ExtensionArray.from_storage(wanted, binary_array(shown, is_null, pa.string()))
-    array = binary_array(shown, is_null, wanted)
+        return pa.ExtensionArray.from_storage(wanted, binary_array(formatted, is_null, pa.string()))
+    array = binary_array(formatted, is_null, wanted)
     if wanted == pa.string() and kind in kinds.TEXTS:
         try:
             array.validate(full=True)
@@ -159,8 +159,8 @@ def binary_array(strings: ByteStrings, is_null: Mask, kind: pa.DataType) -> pa.A
     return pa.Array.from_buffers(kind, count, [valid, pa.py_buffer(ends), data])
 
 
-def _decimals(shown: ByteStrings, is_null: Mask, wanted: pa.DataType) -> pa.Array:
-    texts = binary_array(shown, is_null, pa.string())
+def _decimals(formatted: ByteStrings, is_null: Mask, wanted: pa.DataType) -> pa.Array:
+    texts = binary_array(formatted, is_null, pa.string())
     if wanted.precision > _MOST_INT64_DIGITS:
         return texts.cast(wanted)
     # The digits fit in an int64, and converting through it is several times faster.

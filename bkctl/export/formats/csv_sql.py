@@ -83,10 +83,10 @@ class TextRows(ABC):
             numbers = pa.array(kinds.decode_integers(column, values), mask=mask)
             return numbers.cast(pa.string()).cast(pa.binary())
         if kind == kinds.TIMESTAMP and self._zone is not None:
-            shown = kinds.moment_texts(column, self._zone(kinds.moments(values)))
+            formatted = kinds.moment_texts(column, self._zone(kinds.moments(values)))
         else:
-            shown = kinds.texts(column, values)
-        return binary_array(shown, cells.is_null, pa.binary())
+            formatted = kinds.texts(column, values)
+        return binary_array(formatted, cells.is_null, pa.binary())
 
 
 class CsvRows(TextRows):
@@ -217,8 +217,8 @@ class SqlRows(TextRows):
         if column.type.kind in kinds.REALS:  # keep all digits, so that values round-trip
             is_single = column.type.kind == kinds.FLOAT
             numbers = kinds.reals(cells.values)
-            shown = kinds.real_texts(numbers, is_single=is_single, is_short=False)
-            texts = binary_array(shown, cells.is_null, pa.binary())
+            formatted = kinds.real_texts(numbers, is_single=is_single, is_short=False)
+            texts = binary_array(formatted, cells.is_null, pa.binary())
             return _escaped(texts, [_LARGEST_FLOAT]) if is_single else texts
         return super()._texts(column, cells)
 

@@ -68,7 +68,7 @@ def _create(policy: _Policy) -> str:
     for name in _Policy.__struct_fields__[1:]:
         value = getattr(policy, name)
         if value:
-            shown = string_literal(value) if isinstance(value, str) else f"{value}"
-            settings.append(f" {name.upper()}={shown}")
+            literal = string_literal(value) if isinstance(value, str) else f"{value}"
+            settings.append(f" {name.upper()}={literal}")
     created = f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(policy.name.text)}"
     return f"/*T![placement] {created}{''.join(settings)} */"

@@ -40,7 +40,7 @@ class ExportKeyFormat(str, Enum):
     ESCAPED = "escaped"
     RAW = "raw"
 
-    def shown(self, raw_keys: ByteStrings) -> ByteStrings:
+    def format_keys(self, raw_keys: ByteStrings) -> ByteStrings:
         """Convert raw user keys to the bytes or text that the export writes for them."""
         if self is ExportKeyFormat.RAW:
             return raw_keys
@@ -122,12 +122,14 @@ def raw_pairs(
     Timestamps and expiry times are split off into their own columns, as `api_version` requires.
     Raise CorruptionError if the data cannot be decoded.
     """
-    shown = key_format.shown
+    format_keys = key_format.shown
     if api_version == API_V2:
         tails = Tails.read(keys, values)
         own = ByteStrings(values.data, values.starts, values.lengths - tails.lengths)
-        return Pairs(shown(decode_raw_keys(keys)), own, decode_timestamps(keys), tails.expiries)
-    raw_keys = shown(keys.trimmed(1, 0))
+        return Pairs(
+            format_keys(decode_raw_keys(keys)), own, decode_timestamps(keys), tails.expiries
+        )
+    raw_keys = format_keys(keys.trimmed(1, 0))
     if api_version != API_V1TTL:
         return Pairs(raw_keys, values)
     expiries = values.last(_EXPIRY_SIZE).view(">u8").ravel().astype(np.uint64)

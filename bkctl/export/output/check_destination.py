@@ -31,10 +31,10 @@ def split_destination(spec: StorageSpec) -> tuple[StorageSpec, str]:
         return replace(spec, path=str(path.parent)), path.name
     place = PurePosixPath(spec.prefix)
     if not place.name:
-        shown = f"{spec.scheme}://{spec.bucket}"
+        bucket_url = f"{spec.scheme}://{spec.bucket}"
         raise UsageError(
-            f"--to {shown}: cannot export into the root of a bucket; specify a prefix such as "
-            f"{shown}/export"
+            f"--to {bucket_url}: cannot export into the root of a bucket; specify a prefix such as "
+            f"{bucket_url}/export"
         )
     parent = "" if str(place.parent) == "." else str(place.parent)
     return replace(spec, prefix=parent), place.name

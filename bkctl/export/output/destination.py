@@ -30,7 +30,7 @@ from bkctl.storage.base import Storage
 
 _COMMAND = "export"
 _RUNNING, _WIDE = "running.lock", "wide.json"
-_SHOWN = {
+_SETTING_LABELS = {
     "backups": "the backups",
     "cluster_id": "the cluster",
     "end_ts": "--at",
@@ -122,9 +122,9 @@ class Destination:
         saved = self.saved_settings()
         for name in dict.fromkeys([*settings, *saved]):
             if saved.get(name) != settings.get(name):
-                shown = _SHOWN.get(name, f"--{name.replace('_', '-')}")
+                label = _SETTING_LABELS.get(name, f"--{name.replace('_', '-')}")
                 raise UsageError(
-                    f"{self.where}: cannot resume the export: it was started with {shown} "
+                    f"{self.where}: cannot resume the export: it was started with {label} "
                     f"{_text(saved.get(name))}, but this run has {_text(settings.get(name))}. Use "
                     "the original settings, or specify another directory with --to"
                 )

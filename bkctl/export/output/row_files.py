@@ -43,7 +43,7 @@ DAMAGED = "damaged-rows"
 """The name prefix, and the placeholder table name, of the files that list skipped rows."""
 
 _BATCH_BYTES = 16 << 20
-_SHOWN_NUMBER = 8
+_INT_HANDLE_SIZE = 8
 _FEW_DAMAGED = 4
 _MARK, _LEAST_MARK = 9, 0xF7
 
@@ -120,7 +120,7 @@ class RowFiles:
     def _write_entries(
         self, table: ExportedTable, entries: EntrySegment, values: ByteStrings
     ) -> None:
-        raw_keys, stored = decode_raw_keys(entries.keys), _values_of(entries, values)
+        raw_keys, stored = decode_raw_keys(entries.keys), _merge_values(entries, values)
         if table is self._tables.pairs:
             commit_ts = decode_timestamps(entries.keys)
             if self._tables.has_schemas and (is_schema := are_schemas(raw_keys)).any():
@@ -281,7 +281,7 @@ def export_raw(
         raise
 
 
-def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
+def _merge_values(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
     """Return the value of each write CF record in `entries`, in order.
 
     A short value is inlined in its record. The other values are stored in the default CF, and are
@@ -303,18 +303,20 @@ def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
 def _row_name(table: ExportedTable, raw_key: bytes) -> str:
     """Return a row's key in the form that bkctl's commands accept, such as `shop.orders_r7`."""
     part = (
-        next(each.name.text for each in table.model.partitions if _is_of(raw_key, each.id))
+        next(
+            each.name.text for each in table.model.partitions if _is_row_in_table(raw_key, each.id)
+        )
         if table.model.partitions
         else ""
     )
     handle = raw_key[RECORD_SIZE:]
-    shown = handle.hex().upper()
-    if len(handle) == _SHOWN_NUMBER:
-        shown = str(int.from_bytes(handle, "big") - (1 << 63))
-    return f"{table.shown_name}{'/' if part else ''}{part}_r{shown}"
+    handle_text = handle.hex().upper()
+    if len(handle) == _INT_HANDLE_SIZE:
+        handle_text = str(int.from_bytes(handle, "big") - (1 << 63))
+    return f"{table.shown_name}{'/' if part else ''}{part}_r{handle_text}"
 
 
-def _is_of(raw_key: bytes, table_id: int) -> bool:
+def _is_row_in_table(raw_key: bytes, table_id: int) -> bool:
     return raw_key.startswith(TablePart(table_id).prefix)
 
 

@@ -72,7 +72,7 @@ class ChainContents:
         self.schemas = schemas
         families = {file_column_family(file) for file in reader.files}
         self._family = min(families, default=_DEFAULT) if self._is_raw else _WRITE
-        self._files = [_live(file, self.has_plain_keys) for file in reader.files]
+        self._files = [_to_live_file(file, self.has_plain_keys) for file in reader.files]
         self.settings = {
             "backups": list(self.backups),
             "end_ts": self.end_ts,
@@ -81,7 +81,7 @@ class ChainContents:
         self.notes = reader.all_warnings
         self.notes += self._gaps(reader)
         keys = self.tables.keys & reader.coverage.complete_keys
-        self.ranges = [_range_of(each, self.has_plain_keys) for each in keys.ranges]
+        self.ranges = [_to_backup_range(each, self.has_plain_keys) for each in keys.ranges]
 
     def size_of(self, brange: BackupRange) -> int:
         return self._sizes.of(brange)
@@ -175,12 +175,12 @@ def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iter
 
     There is one message per affected table, and one for all keys outside these tables.
     """
-    others, of_tables = list[KeyRange](), dict[str, list[KeyRange]]()
+    others, table_gaps = list[KeyRange](), dict[str, list[KeyRange]]()
     for keys in missing.ranges:
         table = tables.by_id.get(table_of(keys.start_key) or 0)
-        (others if table is None else of_tables.setdefault(table.stem, [])).append(keys)
+        (others if table is None else table_gaps.setdefault(table.stem, [])).append(keys)
     for table in tables.tables:
-        if gaps := of_tables.get(table.stem):
+        if gaps := table_gaps.get(table.stem):
             parts = (TablePart(each) for each in table.ids)
             is_all = gaps == list(
                 KeySet.of(KeyRange(each.prefix, each.end) for each in parts).ranges
@@ -191,7 +191,7 @@ def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iter
         yield f"keys {KeySet(tuple(others))} are not in backup {backup}"
 
 
-def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
+def _to_backup_range(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
     start, end = keys.start_key, keys.end_key
     if not has_plain_keys:
         start, end = encode(start) if start else b"", encode(end) if end else b""
@@ -199,7 +199,7 @@ def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
     return BackupRange(region, start, end, has_plain_keys)
 
 
-def _live(file: BackupFile, has_plain_keys: bool) -> LiveFile:
+def _to_live_file(file: BackupFile, has_plain_keys: bool) -> LiveFile:
     """Convert the metadata of a backup's SST file to the form that describes a store's SST file.
 
     This lets an export estimate the sizes of key ranges in a backup with the code used for stores.

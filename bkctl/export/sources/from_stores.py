@@ -273,11 +273,11 @@ def check_clock(stores: Stores, end_ts: int, newest_ts: int) -> None:
         return
     is_stopped = not any(source.is_live for source in stores.sources)
     if is_stopped and is_in_future(newest_ts, time.time()):
-        shown = format_ts(newest_ts)
+        commit_time = format_ts(newest_ts)
         raise BkctlError(
             f"{stores.path}: the export is missing the latest commits: the store has commits at "
-            f"{shown}, which is ahead of this machine's clock. Export again to another --to with "
-            f"--at {newest_ts}"
+            f"{commit_time}, which is ahead of this machine's clock. Export again to another --to "
+            f"with --at {newest_ts}"
         )
 
 

@@ -19,7 +19,7 @@ NULL, SIGNED = 0, 8
 
 _SORTED_TEXT, _TEXT, _SORTED_SIGNED, _SORTED_UNSIGNED, _REAL, _DECIMAL, _TIME = range(1, 8)
 _UNSIGNED = 9
-_SIZE, _GROUP, _LEAST_MARK, _WHOLE_MARK = 8, 9, 0xF7, 0xFF
+_SIZE, _GROUP, _LEAST_MARK, _FULL_GROUP_MARK = 8, 9, 0xF7, 0xFF
 _MOST_BYTES, _PART = 10, 0x7F
 _SIZES = np.array([decimal_size(digits, 0) for digits in range(256)])
 
@@ -149,7 +149,7 @@ class DatumReader:
                     int(places[rows[is_wrong.argmax()]]),
                     "a string value in the row or its key is not validly encoded",
                 )
-            rows = rows[marks == _WHOLE_MARK]
+            rows = rows[marks == _FULL_GROUP_MARK]
         firsts = np.cumsum(groups) - groups
         decoded = np.empty((int(groups.sum()), _SIZE), np.uint8)
         for group in range(int(groups.max())):
@@ -157,7 +157,7 @@ class DatumReader:
             decoded[firsts[rows] + group] = gather(self._data, at[rows] + group * _GROUP, _SIZE)
         ends = at + groups * _GROUP
         starts, _ = self._add(decoded.ravel(), groups * _SIZE)
-        return starts, groups * _SIZE + self._data[ends - 1] - _WHOLE_MARK, ends
+        return starts, groups * _SIZE + self._data[ends - 1] - _FULL_GROUP_MARK, ends
 
     def _one_by_one(self, places: I64, at: I64) -> Found:
         """Decode column values row by row, for the types that cannot be decoded as a batch."""

@@ -267,8 +267,8 @@ def type_of(kind: FieldType) -> str:
     name = names.get(kind.kind)
     if name is None:
         raise UsageError(
-            f"the table has a column of type {kind.kind}, which is unknown to bkctl; a newer "
-            "TiDB may have introduced this type code"
+            f"the table has a column of type {kind.kind} (a numeric type code in TiDB's "
+            "metadata), which is unknown to bkctl"
         )
     if kind.kind in (_ENUM, _SET):
         name += f"({','.join(string_literal(each) for each in kind.elements or ())})"

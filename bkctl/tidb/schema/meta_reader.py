@@ -136,13 +136,13 @@ class SchemaReader:
 
     def tables(self, database: DatabaseInfo) -> Iterator[TableInfo]:
         """Yield the tables of a database in key order."""
-        for raw_key, value in self.records(*_tables_of(database)):
-            yield _table(database, value, field_of(raw_key, _hash_of(database)))
+        for raw_key, value in self.records(*_table_info_range(database)):
+            yield _table(database, value, field_of(raw_key, _database_hash_key(database)))
 
     def table(self, database: DatabaseInfo, table_id: int) -> TableInfo | None:
         """Return the table with this ID in a database, or None if it does not exist."""
         field = _TABLE + b"%d" % table_id
-        for _, value in self._fields(_hash_of(database), field, field + b"\0"):
+        for _, value in self._fields(_database_hash_key(database), field, field + b"\0"):
             return _table(database, value, field)
         return None
 
@@ -152,14 +152,16 @@ class SchemaReader:
         A table whose definition cannot be read raises CorruptionError. With `keep_unreadable`, it
         is yielded instead, with the reason in its `problem` field.
         """
-        ranges = sorted((*_tables_of(each), number) for number, each in enumerate(self.databases))
+        ranges = sorted(
+            (*_table_info_range(each), number) for number, each in enumerate(self.databases)
+        )
         starts = [start for start, _, _ in ranges]
         read = _table_or_problem if keep_unreadable else _table
         for raw_key, value in self.records(SCHEMAS, SCHEMAS_END) if ranges else ():
             _, end, number = ranges[bisect_right(starts, raw_key) - 1]
             if starts[0] <= raw_key < end:
                 database = self.databases[number]
-                yield read(database, value, field_of(raw_key, _hash_of(database)))
+                yield read(database, value, field_of(raw_key, _database_hash_key(database)))
 
     def read_counters(self) -> None:
         """Load the ID counters, such as AUTO_INCREMENT, of all tables from TiDB's meta keys.
@@ -191,8 +193,8 @@ class SchemaReader:
         for field, value in self._fields(b"DB:%d" % database_id, b"", _TABLE):
             kind, _, table_id = field.partition(b":")
             if kind in KINDS and table_id.isdigit():
-                of_table = self._counters.setdefault(int(table_id), {})
-                of_table.setdefault(kind, []).append(_number(value, field))
+                table_counters = self._counters.setdefault(int(table_id), {})
+                table_counters.setdefault(kind, []).append(_number(value, field))
         self._counted_databases.add(database_id)
 
     def _fields(
@@ -202,13 +204,13 @@ class SchemaReader:
             yield field_of(raw_key, key), value
 
 
-def _hash_of(database: DatabaseInfo) -> bytes:
+def _database_hash_key(database: DatabaseInfo) -> bytes:
     return b"DB:%d" % database.id
 
 
-def _tables_of(database: DatabaseInfo) -> tuple[bytes, bytes]:
+def _table_info_range(database: DatabaseInfo) -> tuple[bytes, bytes]:
     """Return the raw user key range that holds the TableInfos of a database."""
-    return hash_range(_hash_of(database), _TABLE, b"Table;")
+    return hash_range(_database_hash_key(database), _TABLE, b"Table;")
 
 
 def to_json(document: Document) -> bytes:

@@ -67,9 +67,9 @@ class NamedKeys:
         meanings = list(self._meanings(text))
         found = [each for each in meanings if each.raw_key is not None]
         if len(found) > 1:  # a.b.c is table b.c of a, or table c of a.b
-            shown = " or ".join(each.written for each in found)
+            choices = " or ".join(each.written for each in found)
             raise UsageError(
-                f"{text!a} is not a unique key, because it matches several tables; write {shown}"
+                f"{text!a} is not a unique key, because it matches several tables; write {choices}"
             )
         for each in found or meanings:
             if each.rest.startswith("_r"):
@@ -143,7 +143,7 @@ def _span(text: str, meaning: _Meaning) -> tuple[bytes, bytes]:
     if ids[-1] - ids[0] >= len(ids):
         raise UsageError(
             f"{text!a} is not a single range of keys, because other data is stored between the "
-            f"table's partitions; take one of them, {_first_part(table)!a}"
+            f"table's partitions; take one of them, {_first_partition(table)!a}"
         )
     return table_prefix(ids[0]), table_prefix(ids[-1] + 1)
 
@@ -154,7 +154,7 @@ def _check_row(text: str, meaning: _Meaning) -> None:
     if meaning.id == table.id and table.partitions:
         raise UsageError(
             f"{text!a} is not a valid row key, because the table's rows are in partitions; take "
-            f"one of them, {_first_part(table) + meaning.rest!a}"
+            f"one of them, {_first_partition(table) + meaning.rest!a}"
         )
     has_number = key is None or len(key) == RECORD_SIZE + _HANDLE_SIZE
     if has_number and table.document.get("is_common_handle"):
@@ -164,5 +164,5 @@ def _check_row(text: str, meaning: _Meaning) -> None:
         )
 
 
-def _first_part(table: TableInfo) -> str:
+def _first_partition(table: TableInfo) -> str:
     return f"{table.full_name}/{table.partitions[0].name}"

@@ -154,7 +154,7 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
     """
     kind = column.type
     if kind.kind in INTEGER_TYPES:
-        return _of_numbers(decode_integers(column, values))
+        return _format_integers(decode_integers(column, values))
     if kind.kind == YEAR:
         return _lines(digits(signed(values), 4), 4)
     if kind.kind in REALS:
@@ -211,15 +211,15 @@ def decimal_texts(values: ByteStrings) -> ByteStrings:
     shapes = gather(values.data, values.starts, 2).view("<u2").ravel()
     shapes[~has_value] = shapes[has_value.argmax()]
     if (shapes == shapes[0]).all():
-        return _of_shape(values, int(shapes[0]), np.arange(len(values)))
+        return _format_decimals(values, int(shapes[0]), np.arange(len(values)))
     places = [np.flatnonzero(shapes == shape) for shape in np.unique(shapes)]
-    found = [_of_shape(values.take(rows), int(shapes[rows[0]]), rows) for rows in places]
+    found = [_format_decimals(values.take(rows), int(shapes[rows[0]]), rows) for rows in places]
     order = np.empty(len(values), np.int64)
     order[np.concatenate(places)] = np.arange(len(values))
     return ByteStrings.joined(found).take(order)
 
 
-def _of_shape(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
+def _format_decimals(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
     """Format DECIMAL values that share one precision and scale as text.
 
     `rows` has their row indexes, which are used to report a corrupt value.
@@ -259,15 +259,15 @@ def _time_texts(nanoseconds: I64, places: int) -> ByteStrings:
     hour, minute = np.divmod(minute, 60)
     if (is_long := hour > 999).any():
         raise DamagedRowError(int(is_long.argmax()), "a TIME value has more than 999 hours")
-    shown = np.full((len(hour), 11 + places), ord(":"), np.uint8)
-    shown[:, 1:4] = digits(hour, 3)
-    shown[:, 5:7] = digits(minute, 2)
-    shown[:, 8:10] = digits(second, 2)
+    formatted = np.full((len(hour), 11 + places), ord(":"), np.uint8)
+    formatted[:, 1:4] = digits(hour, 3)
+    formatted[:, 5:7] = digits(minute, 2)
+    formatted[:, 8:10] = digits(second, 2)
     if places:
-        shown[:, 10] = ord(".")
-        shown[:, 11:] = digits(micros, 6)[:, :places]
+        formatted[:, 10] = ord(".")
+        formatted[:, 11:] = digits(micros, 6)[:, :places]
     firsts = np.where(hour > 99, 1, 2)
-    return with_signs(shown, firsts, shown.shape[1] - (places == 0), nanoseconds < 0)
+    return with_signs(formatted, firsts, formatted.shape[1] - (places == 0), nanoseconds < 0)
 
 
 def _set_texts(numbers: U64, names: Sequence[bytes]) -> ByteStrings:
@@ -277,11 +277,11 @@ def _set_texts(numbers: U64, names: Sequence[bytes]) -> ByteStrings:
             row, f"a SET value has members that its column does not define: bits {numbers[row]:b}"
         )
     found, places = _distinct(numbers)
-    shown = [
+    formatted = [
         b",".join(name for bit, name in enumerate(names) if number >> bit & 1)
         for number in found.tolist()
     ]
-    return ByteStrings.of(shown).take(places)
+    return ByteStrings.of(formatted).take(places)
 
 
 def _distinct(numbers: U64) -> tuple[U64 | I64, I64]:
@@ -304,31 +304,31 @@ def _vector_texts(values: ByteStrings) -> ByteStrings:
             "a VECTOR value has the wrong length for its number of dimensions",
         )
     own = ByteStrings(values.data, values.starts + 4 * has_value, values.lengths - 4 * has_value)
-    shown = plain_texts(own.side_by_side().view("<f4"))
+    formatted = plain_texts(own.side_by_side().view("<f4"))
     # A comma or ] follows each number, and [ starts each vector; an empty vector is [].
-    sums = np.concatenate(([0], np.cumsum(shown.lengths + 1)))
+    sums = np.concatenate(([0], np.cumsum(formatted.lengths + 1)))
     ends = np.cumsum(own.lengths // 4)
     sizes = 1 + np.maximum(np.diff(sums[ends], prepend=0), 1)
     starts = np.cumsum(sizes) - sizes
     text = np.full(int(sizes.sum()), ord(","), np.uint8)
     before = np.repeat(starts + 1 - sums[ends - own.lengths // 4], own.lengths // 4)
-    put(text, sums[:-1] + before, shown)
+    put(text, sums[:-1] + before, formatted)
     text[starts], text[starts + sizes - 1] = ord("["), ord("]")
     return ByteStrings(text, starts, sizes)
 
 
 def _each(values: ByteStrings, text_of: object) -> ByteStrings:
     assert callable(text_of)
-    shown = []
+    formatted = []
     for row, stored in enumerate(values.tolist()):
         try:
-            shown.append(text_of(stored).encode() if stored else b"")
+            formatted.append(text_of(stored).encode() if stored else b"")
         except CorruptionError as e:
             raise DamagedRowError(row, str(e)) from None
-    return ByteStrings.of(shown)
+    return ByteStrings.of(formatted)
 
 
-def _of_numbers(numbers: I64 | U64) -> ByteStrings:
+def _format_integers(numbers: I64 | U64) -> ByteStrings:
     return number_texts(np.abs(numbers).view(np.uint64), numbers < 0)
 
 

@@ -81,12 +81,12 @@ def decimal(number: Decimal, precision: int, scale: int) -> StoredValue:
     """
     number = rounded(number, scale)
     digits = f"{number.copy_abs():f}"
-    whole, _, fraction = digits.partition(".")
-    whole = whole.lstrip("0").rjust(precision - scale, "0")
-    if len(whole) > precision - scale or not number.is_finite():
+    integer, _, fraction = digits.partition(".")
+    integer = integer.lstrip("0").rjust(precision - scale, "0")
+    if len(integer) > precision - scale or not number.is_finite():
         raise InvalidOperation
-    head = len(whole) % _DIGITS
-    groups = [whole[:head]] + [whole[at : at + 9] for at in range(head, len(whole), _DIGITS)]
+    head = len(integer) % _DIGITS
+    groups = [integer[:head]] + [integer[at : at + 9] for at in range(head, len(integer), _DIGITS)]
     groups += [fraction[at : at + 9] for at in range(0, len(fraction), _DIGITS)]
     data = b"".join(int(each or 0).to_bytes(_DIGIT_BYTES[len(each)], "big") for each in groups)
     first = bytes([data[0] ^ 0x80]) + data[1:]

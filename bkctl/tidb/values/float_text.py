@@ -28,8 +28,8 @@ def plain_texts(numbers: Reals) -> ByteStrings:
     A float32 array is formatted with the precision of FLOAT, and a float64 array with that of
     DOUBLE.
     """
-    shown, others = _short_texts(numbers)
-    return _replaced(shown, others, map(positional, _written(numbers[others])))
+    formatted, others = _short_texts(numbers)
+    return _replaced(formatted, others, map(positional, _written(numbers[others])))
 
 
 def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
@@ -37,7 +37,7 @@ def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
 
     With `is_rounded`, numbers with an exponent have six digits. NaN and infinity become 0.
     """
-    shown, others = _short_texts(numbers)
+    formatted, others = _short_texts(numbers)
     numbers = numbers[others]
     sizes, kind = np.abs(numbers), numbers.dtype.type
     is_plain = (sizes >= kind(_LEAST_PLAIN)) & (sizes < kind(_MOST_PLAIN)) | (sizes == 0)
@@ -52,7 +52,7 @@ def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
         else:
             mantissa, exponent = scientific(f"{number:.5e}" if is_rounded else text)
             texts.append(f"{mantissa}e{'-' if exponent < 0 else ''}{abs(exponent):02}")
-    return _replaced(shown, others, texts)
+    return _replaced(formatted, others, texts)
 
 
 def _written(numbers: Reals) -> Iterable[str]:
@@ -61,13 +61,18 @@ def _written(numbers: Reals) -> Iterable[str]:
     return numbers.astype("U32").tolist() if is_single else map(repr, numbers.tolist())
 
 
-def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStrings:
-    """Return `shown` with the strings at the indexes `places` replaced by `texts`."""
+def _replaced(formatted: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStrings:
+    """Return `formatted` with the strings at the indexes `places` replaced by `texts`."""
     if not len(places):
-        return shown
+        return formatted
     others = ByteStrings.of([text.encode() for text in texts])
-    shown.starts[places], shown.lengths[places] = others.starts + len(shown.data), others.lengths
-    return ByteStrings(np.concatenate((shown.data, others.data)), shown.starts, shown.lengths)
+    formatted.starts[places], formatted.lengths[places] = (
+        others.starts + len(formatted.data),
+        others.lengths,
+    )
+    return ByteStrings(
+        np.concatenate((formatted.data, others.data)), formatted.starts, formatted.lengths
+    )
 
 
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
@@ -76,12 +81,12 @@ def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
     Return one string per float, and the indexes of the floats for which the method does not work.
     The strings at these indexes are placeholders that the caller must replace.
     """
-    whole, places = _short_decimals(np.abs(numbers))
+    integer, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)
     places[others] = 0
     powers = _POWERS[places]
-    above = whole // powers
-    fraction = (whole - above * powers) * _POWERS[places.max(initial=0) - places]
+    above = integer // powers
+    fraction = (integer - above * powers) * _POWERS[places.max(initial=0) - places]
     return number_texts(above.view(np.uint64), np.signbit(numbers), fraction, places), others
 
 
@@ -100,28 +105,28 @@ def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
     exact = np.where(is_open, exact, 0)
     for place in range(_MOST_PLACES + 1):
         # Scaling a FLOAT is exact, and 15 significant digits identify a DOUBLE uniquely.
-        whole = np.rint(exact * 10.0**place)
-        again = whole / 10.0**place
+        integer = np.rint(exact * 10.0**place)
+        again = integer / 10.0**place
         if is_single:
             is_same = again.astype(np.float32) == sizes
             is_same &= (again.view(np.uint64) & _BEHIND_SINGLE) != _HALF_OF_SINGLE
         else:
-            is_same = (again == sizes) & (whole < _MOST)
+            is_same = (again == sizes) & (integer < _MOST)
         is_same &= is_open
         np.copyto(places, place, where=is_same)
-        np.copyto(found, whole, where=is_same, casting="unsafe")
+        np.copyto(found, integer, where=is_same, casting="unsafe")
         is_open ^= is_same
         if not is_open.any():
             break
     return found, places
 
 
-def positional(shown: str) -> str:
+def positional(formatted: str) -> str:
     """Rewrite the `repr` of a float without an exponent and without a trailing `.0`."""
-    mantissa, _, exponent = shown.partition("e")
+    mantissa, _, exponent = formatted.partition("e")
     if not exponent:
         return mantissa.removesuffix(".0")
-    sign, digits, point = _digits(shown)
+    sign, digits, point = _digits(formatted)
     if point <= 0:
         return f"{sign}0.{'0' * -point}{digits}"
     if point >= len(digits):
@@ -129,21 +134,21 @@ def positional(shown: str) -> str:
     return f"{sign}{digits[:point]}.{digits[point:]}"
 
 
-def scientific(shown: str) -> tuple[str, int]:
+def scientific(formatted: str) -> tuple[str, int]:
     """Split the `repr` of a float into a mantissa with one integer digit, and an exponent.
 
     A number written without an exponent must be at least 0.1.
     """
-    sign, digits, point = _digits(shown)
+    sign, digits, point = _digits(formatted)
     return f"{sign}{digits[0]}.{digits[1:]}".removesuffix("."), point - 1
 
 
-def _digits(shown: str) -> tuple[str, str, int]:
+def _digits(formatted: str) -> tuple[str, str, int]:
     """Split a float's `repr` into its sign, its digits and the position of the decimal point.
 
     Trailing zeros are removed from the digits.
     """
-    mantissa, _, exponent = shown.partition("e")
-    whole, _, fraction = mantissa.lstrip("-").partition(".")
-    digits = (whole + fraction).rstrip("0")
-    return "-" if mantissa.startswith("-") else "", digits, len(whole) + int(exponent or 0)
+    mantissa, _, exponent = formatted.partition("e")
+    integer, _, fraction = mantissa.lstrip("-").partition(".")
+    digits = (integer + fraction).rstrip("0")
+    return "-" if mantissa.startswith("-") else "", digits, len(integer) + int(exponent or 0)

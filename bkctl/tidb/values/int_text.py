@@ -22,27 +22,27 @@ def digits(numbers: I64 | U64, width: int) -> U8:
 
 
 def number_texts(
-    whole: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
+    integers: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
 ) -> ByteStrings:
     """Format a batch of numbers as decimal text, such as `-12.50`.
 
     Arguments:
-    - `whole`: the absolute value of each number's integer part.
+    - `integers`: the absolute value of each number's integer part.
     - `is_negative`: whether each number is negative.
     - `fractions`: each number's fractional digits, as an integer with `max(places)` digits.
     - `places`: how many of these fractional digits each number shows.
     """
-    sizes = np.ones(len(whole), np.int64)
-    for power in _POWERS[: len(str(int(whole.max(initial=0)))) - 1]:
-        sizes += whole >= power
+    sizes = np.ones(len(integers), np.int64)
+    for power in _POWERS[: len(str(int(integers.max(initial=0)))) - 1]:
+        sizes += integers >= power
     width, most = int(sizes.max(initial=1)), int(np.max(places, initial=0))
-    shown = np.empty((len(whole), 1 + width + (most > 0) + most), np.uint8)
-    shown[:, 1 : 1 + width] = digits(whole, width)
+    formatted = np.empty((len(integers), 1 + width + (most > 0) + most), np.uint8)
+    formatted[:, 1 : 1 + width] = digits(integers, width)
     if fractions is not None and most:
-        shown[:, 1 + width] = ord(".")
-        shown[:, 2 + width :] = digits(fractions, most)
+        formatted[:, 1 + width] = ord(".")
+        formatted[:, 2 + width :] = digits(fractions, most)
     ends = 1 + width + places + (np.asarray(places) > 0)
-    return with_signs(shown, 1 + width - sizes, ends, is_negative)
+    return with_signs(formatted, 1 + width - sizes, ends, is_negative)
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:

@@ -33,7 +33,7 @@ LITERALS = ("null", "true", "false")
 _NAME = struct.Struct("<IH")
 _KNOWN_NAMES, _MOST_KNOWN = 1024, 4096
 _COUNT, _MEMBER = struct.Struct("<I"), struct.Struct("<BI")
-_WHOLE, _NATURAL, _DOUBLE = struct.Struct("<q"), struct.Struct("<Q"), struct.Struct("<d")
+_INT64, _UINT64, _DOUBLE = struct.Struct("<q"), struct.Struct("<Q"), struct.Struct("<d")
 _SPECIAL = re.compile('["\\\\\x00-\x1f\u2028\u2029\ud800-\udfff]')
 _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _SQL_TYPES = {_DATE: "DATE", _DATETIME: "DATETIME(6)", _TIMESTAMP: "DATETIME(6)", _TIME: "TIME(6)"}
@@ -82,21 +82,21 @@ def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
 
 def real_text(number: float) -> str:
     """Format a float as a JSON number, with the fewest digits that identify it."""
-    shown = repr(number)
+    output = repr(number)
     if 1e-6 <= abs(number) < 1e21 or not number:
-        return positional(shown)
-    if "n" in shown:
+        return positional(output)
+    if "n" in output:
         raise CorruptionError(
             "a stored JSON value is corrupt: the JSON document contains the non-finite "
-            f"number {shown}"
+            f"number {output}"
         )
-    mantissa, exponent = scientific(shown)
+    mantissa, exponent = scientific(output)
     return f"{mantissa}e{exponent:+}"
 
 
 def _real_with_point(data: bytes, at: int) -> str:
-    shown = real_text(_DOUBLE.unpack_from(data, at)[0])
-    return shown if "." in shown or "e" in shown else f"{shown}.0"
+    output = real_text(_DOUBLE.unpack_from(data, at)[0])
+    return output if "." in output or "e" in output else f"{output}.0"
 
 
 class _Document:
@@ -115,17 +115,17 @@ class _Document:
 
         This does not use recursion, because a document may be nested thousands of levels deep.
         """
-        shown: list[str] = []
+        output: list[str] = []
         pending: list[str | tuple[int, int]] = [(self._data[0], 1)]
         while pending:
             piece = pending.pop()
             if isinstance(piece, str):
-                shown.append(piece)
+                output.append(piece)
             elif piece[0] in (OBJECT, ARRAY):
                 pending += self._container(*piece)
             else:
-                shown.append(self._scalar(*piece))
-        return "".join(shown)
+                output.append(self._scalar(*piece))
+        return "".join(output)
 
     def typed_values(self) -> Iterator[TypedValue]:
         """Yield the dates, times and binary strings in the JSON document.
@@ -139,8 +139,8 @@ class _Document:
         while pending:
             path, kind, at = pending.pop()
             if kind in _SQL_TYPES:
-                shown = self._scalar(kind, at)[1:-1]
-                yield TypedValue(path, f"CAST('{shown}' AS {_SQL_TYPES[kind]})")
+                output = self._scalar(kind, at)[1:-1]
+                yield TypedValue(path, f"CAST('{output}' AS {_SQL_TYPES[kind]})")
             elif kind == _OPAQUE and data[at] == _VAR_STRING:
                 yield TypedValue(path, f"x'{self._text(at + 1).hex()}'")
             elif kind in (OBJECT, ARRAY) and (count := _COUNT.unpack_from(data, at)[0]):
@@ -169,18 +169,18 @@ class _Document:
             members, end = self._take(at + 8, 5 * count), "]"
             before = chain(("[",), repeat(", "))
         pieces: list[str | tuple[int, int]] = []
-        shown: list[str] = []
+        output: list[str] = []
         for prefix, (own, place) in zip(before, _MEMBER.iter_unpack(members), strict=False):
             if own == TEXT:
-                shown.append(f'{prefix}"{_escaped(self._text(at + place))}"')
+                output.append(f'{prefix}"{_escaped(self._text(at + place))}"')
             elif own == LITERAL:
-                shown.append(prefix + LITERALS[place & 0xFF])
+                output.append(prefix + LITERALS[place & 0xFF])
             elif own in (OBJECT, ARRAY):
-                pieces += ("".join((*shown, prefix)), (own, at + place))
-                shown = []
+                pieces += ("".join((*output, prefix)), (own, at + place))
+                output = []
             else:
-                shown.append(prefix + self._scalar(own, at + place))
-        return ["".join((*shown, end)), *reversed(pieces)]
+                output.append(prefix + self._scalar(own, at + place))
+        return ["".join((*output, end)), *reversed(pieces)]
 
     def _names(self, at: int, count: int) -> Iterable[str]:
         """Return the text to write before each value of a JSON object: a separator and the quoted
@@ -242,10 +242,10 @@ def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
 
 def _escaped(text: bytes) -> str:
     """Return a string escaped for JSON, without the surrounding quotes."""
-    shown = text.decode(errors="surrogateescape")
-    if shown.isprintable() and '"' not in shown and "\\" not in shown:
-        return shown
-    return _SPECIAL.sub(_escape, shown)
+    output = text.decode(errors="surrogateescape")
+    if output.isprintable() and '"' not in output and "\\" not in output:
+        return output
+    return _SPECIAL.sub(_escape, output)
 
 
 def _escape(found: re.Match[str]) -> str:
@@ -261,26 +261,26 @@ def _moment(data: bytes, at: int) -> str:
     The value has these bit fields, highest first: year (14 bits), month (4), day (5), hour (5),
     minute (6), second (6), microsecond (20) and unused (4).
     """
-    (stored,) = _NATURAL.unpack_from(data, at)
+    (stored,) = _UINT64.unpack_from(data, at)
     micros, second, minute = stored >> 4 & 0xFFFFF, stored >> 24 & 63, stored >> 30 & 63
     return f'{_date(data, at)[:-1]} {stored >> 36 & 31:02}:{minute:02}:{second:02}.{micros:06}"'
 
 
 def _date(data: bytes, at: int) -> str:
-    (stored,) = _NATURAL.unpack_from(data, at)
+    (stored,) = _UINT64.unpack_from(data, at)
     return f'"{stored >> 50:04}-{stored >> 46 & 15:02}-{stored >> 41 & 31:02}"'
 
 
 def _time(data: bytes, at: int) -> str:
-    (nanoseconds,) = _WHOLE.unpack_from(data, at)
+    (nanoseconds,) = _INT64.unpack_from(data, at)
     second, micros = divmod(abs(nanoseconds) // 1000, 10**6)
     sign = "-" if nanoseconds < 0 else ""
     return f'"{sign}{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}.{micros:06}"'
 
 
 _FIXED: dict[int, Callable[[bytes, int], str]] = {
-    INT: lambda data, at: str(_WHOLE.unpack_from(data, at)[0]),
-    UINT: lambda data, at: str(_NATURAL.unpack_from(data, at)[0]),
+    INT: lambda data, at: str(_INT64.unpack_from(data, at)[0]),
+    UINT: lambda data, at: str(_UINT64.unpack_from(data, at)[0]),
     REAL: lambda data, at: real_text(_DOUBLE.unpack_from(data, at)[0]),
     LITERAL: lambda data, at: LITERALS[data[at]],
     _DATE: _date,

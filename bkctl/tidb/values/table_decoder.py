@@ -79,12 +79,12 @@ def shown_rows(
     columns: dict[str, list[bytes | None]] = {}
     for column in data_columns(table):
         cells = found.cells(column)
-        shown = texts(column, cells.values).tolist()
+        formatted = texts(column, cells.values).tolist()
         if column.type.kind == BIT:
-            shown = list(map(Bits, shown))
+            formatted = list(map(Bits, formatted))
         columns[column.name.text] = [
             None if is_null else text
-            for text, is_null in zip(shown, cells.is_null.tolist(), strict=True)
+            for text, is_null in zip(formatted, cells.is_null.tolist(), strict=True)
         ]
     for row in range(len(rows)):
         yield {name: values[row] for name, values in columns.items()}
