@@ -1,4 +1,4 @@
-"""A store with the values and definitions that a careless load changes without an error."""
+"""Builds a store with values and definitions that a careless load would silently change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all tests of exports share: a small store, and a chain of backups of it."""
+"""Shared fixtures for export tests: a small store, and a backup chain taken from it."""
 
 from __future__ import annotations
 

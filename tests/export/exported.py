@@ -1,4 +1,4 @@
-"""What an export has written, read as others would read it; and what a small TiDB had."""
+"""Reads exported files as other tools would, and builds the expected rows from the fake TiDB."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`bkctl export` in a process of its own, killed at a moment of its own choice.
+"""Runs `bkctl export` in a subprocess, and kills it at a chosen file operation.
 
-Moments are counted over what the run and its workers do with files: link, rename and remove them.
+The link, rename and remove operations of the export and its workers are counted to find that point.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A private MariaDB server that is not on UTC, and a connection to it or to a TiDB."""
+"""Starts a private MariaDB server in a non-UTC time zone, and connects to it or to a TiDB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small store with all that an export has to tell apart: TiDB's tables, and keys of others."""
+"""Builds a small store with both kinds of data that an export handles: tables and non-TiDB keys."""
 
 from __future__ import annotations
 

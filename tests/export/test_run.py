@@ -1,4 +1,4 @@
-"""What an export has: all rows of all tables as of its time, and the keys of others beside them."""
+"""Tests that an export has all table rows and non-TiDB keys as of its timestamp."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PAIRS = ("tikv", "pairs")
 
 @pytest.mark.parametrize("moment", ["first", "second"])
 @pytest.mark.parametrize("is_of_stores", [True, False])
-def test_tables_and_keys_of_others_come(
+def test_table_rows_and_non_tidb_keys_are_exported(
     shop: Shop, chain: Path, tmp_path: Path, moment: str, is_of_stores: bool
 ) -> None:
     ts = shop.first if moment == "first" else shop.second

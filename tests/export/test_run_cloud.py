@@ -1,4 +1,4 @@
-"""Exports into object stores: the same files as on a disk, and a folder of one export's own."""
+"""Tests that exports to object storage match local exports, and need a dedicated prefix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 
 
 @pytest.mark.parametrize("kind", some("gcs", soak=("s3", "azblob")))
-def test_they_have_what_a_folder_has(
+def test_object_storage_gets_the_same_rows_as_a_directory(
     shop: Shop, chain: Path, tmp_path: Path, endpoints: Endpoints, kind: str
 ) -> None:
     url = url_of(kind, endpoints[kind], f"{tmp_path.name}/out")

@@ -1,4 +1,4 @@
-"""Rows, and files of stores, that make no sense: they are named, and cost no others."""
+"""Tests that corrupt rows and store files are reported, and do not affect other data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def hurt(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("kind", some("parquet", soak=("csv",)))
-def test_a_damaged_row_is_named(hurt: Path, tmp_path: Path, kind: str) -> None:
+def test_a_corrupt_row_is_reported_by_its_key(hurt: Path, tmp_path: Path, kind: str) -> None:
     outcome = export(tmp_path / "out", "--db", hurt, "--format", kind, code=3)
     assert "row shop.orders_r-9: " in outcome.stderr
     assert "; pass --skip-damaged to skip corrupt rows" in outcome.stderr
@@ -50,7 +50,7 @@ def test_a_damaged_row_is_named(hurt: Path, tmp_path: Path, kind: str) -> None:
     assert f"left out: {listed[0]}\n" in done.stdout
 
 
-def test_a_damaged_file_of_a_store_costs_its_keys_alone(shop: Shop, tmp_path: Path) -> None:
+def test_a_corrupt_store_file_affects_only_its_own_keys(shop: Shop, tmp_path: Path) -> None:
     store = tmp_path / "store"
     shutil.copytree(shop.path, store)
     with TikvStore(store) as opened:

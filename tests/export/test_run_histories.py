@@ -1,4 +1,4 @@
-"""Exports of any moment of a life of tables, out of a chain of backups and from the store."""
+"""Tests exports at many timestamps of a random table history, from backups and from the store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MOMENTS, STEPS = rounds(2, soak=3), 12
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_all_rows_of_a_moment_come_and_no_others(tmp_path: Path, seed: int) -> None:
+def test_export_has_exactly_the_rows_visible_at_its_timestamp(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS, clustered=rng.random() < 0.5)

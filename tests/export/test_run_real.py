@@ -1,4 +1,4 @@
-"""Exports of a real TiKV's stores: all that its own backups, and its clients, knew of."""
+"""Compares exports of real TiKV stores with TiKV's own backups and with acknowledged writes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def pairs_in(folder: Path) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("name", some("titan", soak=("encrypted",)))
-def test_what_tikv_backed_up_is_there(tmp_path: Path, name: str) -> None:
+def test_export_matches_the_checksum_of_a_backup_taken_by_tikv(tmp_path: Path, name: str) -> None:
     (store,) = unpack(name, tmp_path / "stores")
     said = next(each for each in truth(name)["windows"] if each["name"] == "full2")
     key = ("--master-key", require_real(name) / "master.key") if name == "encrypted" else ()
@@ -51,7 +51,7 @@ def dead(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 
 
 @pytest.mark.parametrize("count", some(3, soak=(2,)))
-def test_a_dead_cluster_has_all_that_was_acknowledged(
+def test_offline_cluster_export_has_all_acknowledged_writes(
     dead: list[Path], tmp_path: Path, count: int
 ) -> None:
     stores = (part for each in dead[:count] for part in ("--db", each))
@@ -61,9 +61,7 @@ def test_a_dead_cluster_has_all_that_was_acknowledged(
     assert acked.items() <= pairs_in(tmp_path / "out").items()
 
 
-def test_what_only_a_minority_has_is_taken_if_that_is_allowed(
-    dead: list[Path], tmp_path: Path
-) -> None:
+def test_regions_without_quorum_require_allow_minority(dead: list[Path], tmp_path: Path) -> None:
     late = dead[2]
     refused = export(tmp_path / "out", "--db", late, *AS_STORED, code=2)
     assert "--allow-minority" in refused.stderr
@@ -73,7 +71,7 @@ def test_what_only_a_minority_has_is_taken_if_that_is_allowed(
     assert not acked.items() <= pairs_in(tmp_path / "out").items()
 
 
-def test_raw_pairs_are_those_that_live(tmp_path: Path) -> None:
+def test_rawkv_export_has_exactly_the_visible_pairs(tmp_path: Path) -> None:
     (store,) = unpack("raw-V2", tmp_path / "stores")
     refused = export(tmp_path / "out", "--db", store, code=2)
     assert "has only RawKV data and no transactional data; add --raw" in refused.stderr
@@ -82,8 +80,8 @@ def test_raw_pairs_are_those_that_live(tmp_path: Path) -> None:
 
 
 @pytest.mark.xdist_group("object-stores")
-def test_an_encrypted_store_reaches_a_cloud_in_plain(tmp_path: Path, endpoints: Endpoints) -> None:
-    """It waits encrypted to be sent."""
+def test_an_encrypted_store_is_uploaded_as_plaintext(tmp_path: Path, endpoints: Endpoints) -> None:
+    """The files are encrypted only while they await upload."""
     (store,) = unpack("encrypted", tmp_path / "stores")
     url = url_of("gcs", endpoints["gcs"], tmp_path.name)
     key = "--master-key", require_real("encrypted") / "master.key"

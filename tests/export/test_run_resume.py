@@ -1,4 +1,4 @@
-"""Exports that were cut off: `--resume` goes on, and has each row exactly once."""
+"""Tests that `--resume` completes an interrupted export with each row exactly once."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SMALL = ("--file-size", "1KiB", "--format", "csv")
         soak=tuple((is_it, moment) for is_it in (True, False) for moment in range(1, 70)),
     ),
 )
-def test_killed_at_any_moment_it_becomes_whole(
+def test_an_export_killed_at_any_point_can_be_completed(
     shop: Shop, chain: Path, tmp_path: Path, moment: int, is_of_stores: bool
 ) -> None:
     source = ("--db", shop.path) if is_of_stores else ("--storage", chain)
@@ -53,7 +53,7 @@ def test_killed_at_any_moment_it_becomes_whole(
     assert whole or left == {"metadata", "load.sh", "lightning.toml"}
 
 
-def test_interrupted_it_says_how_to_go_on(
+def test_an_interrupted_export_explains_how_to_resume(
     chain: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @contextmanager
@@ -86,7 +86,7 @@ def test_interrupted_it_says_how_to_go_on(
         ),
     ],
 )
-def test_it_goes_on_as_it_was_begun(
+def test_resume_refuses_changed_settings(
     chain: Path, begun: Path, other: tuple[str, str], told: str
 ) -> None:
     before = sorted(begun.rglob("*"))
@@ -95,7 +95,9 @@ def test_it_goes_on_as_it_was_begun(
     assert sorted(begun.rglob("*")) == before
 
 
-def test_a_newer_backup_is_no_matter(shop: Shop, chain: Path, begun: Path, tmp_path: Path) -> None:
+def test_resume_ignores_a_newer_backup(
+    shop: Shop, chain: Path, begun: Path, tmp_path: Path
+) -> None:
     repository, out = tmp_path / "repository", tmp_path / "out"
     shutil.copytree(chain, repository)
     shutil.copytree(begun, out)
@@ -104,7 +106,7 @@ def test_a_newer_backup_is_no_matter(shop: Shop, chain: Path, begun: Path, tmp_p
     assert done["backups"] == ["full", "incr"]
 
 
-def test_a_backup_that_was_taken_anew_is_another_one(
+def test_resume_refuses_a_replaced_source_backup(
     shop: Shop, chain: Path, begun: Path, tmp_path: Path
 ) -> None:
     repository = tmp_path / "repository"
@@ -115,7 +117,7 @@ def test_a_backup_that_was_taken_anew_is_another_one(
     assert "started with backupmeta of SHA-256" in outcome.stderr
 
 
-def test_of_two_runs_one_has_it(chain: Path, begun: Path) -> None:
+def test_a_concurrent_export_to_the_same_directory_is_refused(chain: Path, begun: Path) -> None:
     lock = begun / "running.lock"
     left = lock.read_bytes()
     lock.write_bytes(this_process("export", time.time()).encode())

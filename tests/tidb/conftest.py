@@ -1,4 +1,4 @@
-"""What these tests share."""
+"""Shared fixtures for the tests of `bkctl.tidb`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A TiDB in the stand-in's cluster, which creates tables when it is told to by SQL.
+"""A fake TiDB server for the fake cluster, which creates tables in response to SQL.
 
-It does not read CREATE TABLE: it knows the tables that will be asked for, and makes them anew, with
-ids of its own. So it shows where rows go, not whether statements are right.
+It does not parse CREATE TABLE. It knows in advance which tables will be requested, and creates them
+with new IDs. So it tests where rows are restored, not whether the statements are correct.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A small TiDB of our own: it writes schemas, counters, rows and indexes into a store as TiDB does.
+"""A fake TiDB that writes schemas, counters, rows and indexes into a store as TiDB does.
 
-Keys and rows are encoded here, with nothing of the reader's; what there is at every moment is kept,
-so that a backup can be compared with it.
+It encodes keys and rows independently of the code under test, and records the data at every
+timestamp, so that a backup can be compared with it.
 """
 
 from __future__ import annotations

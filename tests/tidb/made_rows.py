@@ -1,7 +1,7 @@
-"""Random tables with their rows, as TiDB would have stored them in the years of their lives.
+"""Generates random tables and rows, as TiDB would store them over many schema changes.
 
-Columns came and went between the rows; rows are in both formats, with ids of one byte or four, with
-checksums or none; keys are row ids, whole numbers or the values of a clustered primary key.
+Columns are added and dropped between rows. Rows use both formats, one-byte or four-byte column IDs,
+and optional checksums. Keys are row IDs, integers or the values of a clustered primary key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Random JSON documents: as TiDB stores them, and as it shows them."""
+"""Generates random JSON documents, both in TiDB's binary format and as TiDB displays them."""
 
 from __future__ import annotations
 

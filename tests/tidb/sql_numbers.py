@@ -1,4 +1,4 @@
-"""Numbers of floating point in the fewest digits, found by trying: slowly, but surely."""
+"""A slow reference formatter that finds the shortest text of a float by trial."""
 
 from __future__ import annotations
 

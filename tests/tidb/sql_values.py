@@ -1,6 +1,6 @@
-"""Random columns of every type of TiDB's, and values for them in all forms that they have.
+"""Generates random columns of every TiDB type, and values for them in each representation.
 
-A value's text is made of the value itself; nothing here reads what is stored, or uses bkctl.
+A value's text is derived from the value itself, without decoding stored bytes or using bkctl.
 """
 
 from __future__ import annotations

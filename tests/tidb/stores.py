@@ -1,4 +1,4 @@
-"""Stores that a small TiDB has written, and what their backups are held against."""
+"""Builds stores with the fake TiDB, and checks their backups against the expected data."""
 
 from __future__ import annotations
 

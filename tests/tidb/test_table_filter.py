@@ -29,7 +29,7 @@ from bkctl.tidb.table_filter import TableFilter
         (["", "  # nothing", " a.b "], ["a.b"], ["a.c"]),
     ],
 )
-def test_tables_are_taken_as_br_takes_them(
+def test_filters_select_the_same_tables_as_in_br(
     rules: list[str], taken: list[str], left: list[str]
 ) -> None:
     table_filter = TableFilter.parse(rules)
@@ -62,12 +62,12 @@ def test_tables_are_taken_as_br_takes_them(
         "@there is none",
     ],
 )
-def test_what_is_no_rule_is_refused(rule: str) -> None:
+def test_an_invalid_filter_rule_is_refused(rule: str) -> None:
     with pytest.raises(UsageError, match="--filter"):
         TableFilter.parse([rule])
 
 
-def test_rules_come_from_a_file_too(tmp_path: Path) -> None:
+def test_rules_can_be_read_from_a_file(tmp_path: Path) -> None:
     rules = tmp_path / "rules"
     rules.write_text("# all but logs\n*.*\n\n!*.log\n")
     table_filter = TableFilter.parse([f"@{rules}", "x.log"])

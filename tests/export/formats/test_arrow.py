@@ -1,4 +1,4 @@
-"""Arrow's columns of values that do not fit their type any more."""
+"""Tests Arrow conversion of values that no longer fit their column's type."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cells_of(*values: bytes) -> ColumnCells:
         (kinds.TINY, 0, (300).to_bytes(2, "little"), 300),
     ],
 )
-def test_numbers_out_of_their_types_range_take_64_bits(
+def test_out_of_range_integers_are_widened_to_64_bits(
     kind: int, flags: int, stored: bytes, number: int
 ) -> None:
     column = Column(7, Name("n"), FieldType(kind, flags, -1, -1), 5)

@@ -1,4 +1,4 @@
-"""Parquet files as DuckDB reads them: each value of the type that it has in SQL."""
+"""Tests that DuckDB reads each value of an exported Parquet file with its SQL type."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ pytestmark = pytest.mark.thorough
 TABLES = ("shop.every_type", "shop.old_rows", "shop.bin_key", "shop.many")
 
 
-def test_every_type_is_what_tidb_said(real_tidb: RealTidb, tmp_path: Path) -> None:
+def test_duckdb_reads_the_same_values_as_tidb_for_every_type(
+    real_tidb: RealTidb, tmp_path: Path
+) -> None:
     chosen = (part for name in TABLES for part in ("--filter", name))
     export(tmp_path / "out", "--db", real_tidb.store, "--format", "parquet", *chosen)
     kinds = set()

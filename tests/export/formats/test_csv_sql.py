@@ -1,4 +1,4 @@
-"""The same rows come in every format, however they are compressed and cut into files."""
+"""Tests that every format, compression and file size exports the same rows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.tidb.stores import START_TS
         ("parquet", "snappy", ".parquet"),
     ],
 )
-def test_small_files_have_all_rows_once(
+def test_splitting_into_small_files_writes_each_row_once(
     shop: Shop, tmp_path: Path, kind: str, compression: str, ending: str
 ) -> None:
     how = "--format", kind, "--compression", compression, "--file-size", 500
@@ -33,7 +33,7 @@ def test_small_files_have_all_rows_once(
     assert sum(path.name.endswith(ending) for path in files) > 1
 
 
-def test_a_group_may_read_all_if_that_is_asked_for(chain: Path, tmp_path: Path) -> None:
+def test_group_readable_option_sets_file_and_directory_modes(chain: Path, tmp_path: Path) -> None:
     for option, modes in (((), {0o600}), (("--group-readable",), {0o640})):
         out = tmp_path / f"out{len(option)}"
         export(out, "--storage", chain, "--filter", "shop.*", *option)
@@ -42,7 +42,9 @@ def test_a_group_may_read_all_if_that_is_asked_for(chain: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet", "sql"])
-def test_rows_without_any_value_are_statements_alone(tmp_path: Path, kind: str) -> None:
+def test_rows_with_only_generated_columns_are_exported_only_as_sql(
+    tmp_path: Path, kind: str
+) -> None:
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS)
         tidb.create_database("shop")

@@ -79,7 +79,7 @@ def tidb85(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, An
 
 @RECIPES
 @FORMATS
-def test_awkward_values_and_names_are_unchanged(
+def test_unusual_values_and_names_load_unchanged(
     store: Path, tmp_path: Path, server: Server, heading: str, kind: str
 ) -> None:
     options = ["--filter=*.*", "--filter=!mysql.*", "--filter=!shop.invalid"]
@@ -129,7 +129,7 @@ def test_awkward_values_and_names_are_unchanged(
 
 @SERVERS
 @FORMATS
-def test_one_table_is_loaded_by_hand(
+def test_one_table_can_be_loaded_without_the_script(
     store: Path, tmp_path: Path, server: Server, kind: str
 ) -> None:
     out = tmp_path / "out"
@@ -141,7 +141,7 @@ def test_one_table_is_loaded_by_hand(
     check_orders(server)
 
 
-def test_views_partitions_and_keys_of_no_table_are_loaded(
+def test_views_partitions_and_non_table_keys_are_loaded(
     shop: Shop, tmp_path: Path, server: Server
 ) -> None:
     how = "--at", shop.second, "--format", "sql", "--file-size", 500
@@ -162,7 +162,7 @@ def test_views_partitions_and_keys_of_no_table_are_loaded(
 
 @SERVERS
 @FORMATS
-def test_lost_or_changed_rows_fail_their_table_and_no_other(
+def test_lost_or_changed_rows_fail_only_the_affected_table(
     store: Path, tmp_path: Path, server: Server, kind: str
 ) -> None:
     out = tmp_path / "out"
@@ -207,7 +207,7 @@ def test_nothing_is_loaded_while_tidb_discards_check_constraints(
 
 
 @FORMATS
-def test_the_tables_of_tidb_5_have_the_same_rows(
+def test_tidb_5_tables_load_with_the_same_rows(
     real_tidb: RealTidb, tmp_path: Path, server: Server, kind: str
 ) -> None:
     export(tmp_path / "out", "--db", real_tidb.store, "--format", kind)
@@ -217,7 +217,7 @@ def test_the_tables_of_tidb_5_have_the_same_rows(
 
 @RECIPES
 @FORMATS
-def test_the_tables_of_tidb_8_have_the_same_rows(
+def test_tidb_8_tables_load_with_the_same_rows(
     tidb85: tuple[Path, dict[str, Any]], tmp_path: Path, server: Server, heading: str, kind: str
 ) -> None:
     source, moment = tidb85

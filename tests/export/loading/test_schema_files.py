@@ -1,4 +1,4 @@
-"""The statements that make what rows are loaded into, where others than TiDB have to read them."""
+"""Tests the exported schema files, which servers other than TiDB must also be able to run."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def foreign_key(to: str, database: str = "shop") -> Json:
     }
 
 
-def test_foreign_keys_are_in_their_table_and_have_names_of_their_own() -> None:
+def test_foreign_keys_are_inline_and_have_unique_names() -> None:
     """Lightning runs no ALTER without a database; MySQL has one fk_1 in a database."""
     tables = [
         table("a", fk_info=[foreign_key("later")]),
@@ -52,7 +52,7 @@ def test_foreign_keys_are_in_their_table_and_have_names_of_their_own() -> None:
     assert "SET FOREIGN_KEY_CHECKS=0" in texts["shop.a-schema.sql"]
 
 
-def test_policies_come_that_tables_refer_to() -> None:
+def test_only_referenced_placement_policies_are_exported() -> None:
     policies = [
         {"id": 1, "name": name_of("near"), "regions": "eu,us", "followers": 4, "state": 5},
         {"id": 2, "name": name_of("unused"), "regions": "eu"},
@@ -66,7 +66,7 @@ def test_policies_come_that_tables_refer_to() -> None:
     assert not [name for name in texts if "unused" in name]
 
 
-def test_what_no_statement_has_costs_no_table() -> None:
+def test_unsupported_indexes_and_column_types_produce_warnings() -> None:
     columnar = index(2, "fast") | {"vector_index": {"dimension": 3}}
     unknown = column(2, "v", kind=99)
     tables = [table("t", index_info=[columnar]), table("odd", cols=[column(1, "id"), unknown])]
@@ -75,7 +75,8 @@ def test_what_no_statement_has_costs_no_table() -> None:
     assert files.notes == [
         "table shop.t: the exported CREATE TABLE omits the indexes fast, because they require "
         "TiFlash",
-        "table shop.odd: the table has a column of type 99, which is unknown to bkctl, so the "
+        "table shop.odd: the table has a column of type 99 (a numeric type code in TiDB's "
+        "metadata), which is unknown to bkctl, so the "
         "export has no CREATE statement for it",
     ]
 

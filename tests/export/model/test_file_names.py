@@ -1,4 +1,4 @@
-"""Names of files: nobody else's, fit for every file system, and read back by others."""
+"""Tests that export file names are unique, valid on every file system, and decodable."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=6
 
 
 @given(NAMES, NAMES)
-def test_they_fit_and_are_read_back(database: str, table: str) -> None:
+def test_file_names_are_short_enough_and_can_be_decoded(database: str, table: str) -> None:
     name = file_name(database, table, 0, 0, "csv.zst")
     check_name(name)
     assert len(name.encode()) < 230
@@ -24,15 +24,17 @@ def test_they_fit_and_are_read_back(database: str, table: str) -> None:
 
 
 @given(st.tuples(NAMES, NAMES), st.tuples(NAMES, NAMES))
-def test_no_two_tables_share_them(one: tuple[str, str], other: tuple[str, str]) -> None:
+def test_different_tables_get_different_file_names(
+    one: tuple[str, str], other: tuple[str, str]
+) -> None:
     assert (stem(*one) == stem(*other)) == (one == other)
 
 
-def test_a_long_name_keeps_its_beginning() -> None:
+def test_a_shortened_name_keeps_its_prefix_and_stays_unique() -> None:
     long = "表" * 64
     assert stem(long, "a") != stem(long, "b")
     assert stem("shop", long).startswith("shop.表表")
 
 
-def test_what_lightning_takes_for_a_schema_is_escaped() -> None:
+def test_schema_suffix_and_dots_in_names_are_escaped() -> None:
     assert stem("a-schema", "b.c") == "a%2Dschema.b%2Ec"

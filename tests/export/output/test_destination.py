@@ -1,4 +1,4 @@
-"""The folder of an export: where it may be, and whose it is."""
+"""Tests which directories an export accepts as its destination."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def refused(to: object, *args: object) -> str:
         ),
     ),
 )
-def test_it_may_be_written_in_any_way(
+def test_destination_accepts_any_spelling_of_a_path(
     chain: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str, place: str
 ) -> None:
     here = tmp_path / "here"
@@ -51,14 +51,16 @@ def test_it_may_be_written_in_any_way(
     assert sorted(each.name for each in tmp_path.iterdir()) == ["here"]
 
 
-def test_what_is_there_stays(shop: Shop, chain: Path, tmp_path: Path) -> None:
+def test_a_non_empty_directory_is_refused_and_unchanged(
+    shop: Shop, chain: Path, tmp_path: Path
+) -> None:
     (tmp_path / "own.txt").write_text("mine")
     told = refused(tmp_path, "--storage", chain)
     assert "is not empty (own.txt); specify a new or empty directory with --to" in told
     assert os.listdir(tmp_path) == ["own.txt"]
 
 
-def test_a_whole_export_is_not_touched(chain: Path, tmp_path: Path) -> None:
+def test_a_complete_export_is_not_overwritten(chain: Path, tmp_path: Path) -> None:
     export(tmp_path / "out", "--storage", chain, *FEW)
     before = {path: path.read_bytes() for path in (tmp_path / "out").iterdir()}
     for more in ((), ("--resume",)):
@@ -67,7 +69,9 @@ def test_a_whole_export_is_not_touched(chain: Path, tmp_path: Path) -> None:
     assert {path: path.read_bytes() for path in (tmp_path / "out").iterdir()} == before
 
 
-def test_stores_and_backups_are_only_read(shop: Shop, chain: Path, tmp_path: Path) -> None:
+def test_exporting_into_a_store_or_among_backups_is_refused(
+    shop: Shop, chain: Path, tmp_path: Path
+) -> None:
     repository = tmp_path / "repository"
     shutil.copytree(chain, repository)
     for place in ("full", "full/deeper", "beside"):
@@ -84,7 +88,9 @@ def test_stores_and_backups_are_only_read(shop: Shop, chain: Path, tmp_path: Pat
     assert [each["name"] for each in listed] == ["full"]
 
 
-def test_a_backup_is_no_unfinished_export(shop: Shop, chain: Path, tmp_path: Path) -> None:
+def test_a_backup_is_not_mistaken_for_an_unfinished_export(
+    shop: Shop, chain: Path, tmp_path: Path
+) -> None:
     shutil.copytree(chain / "full", tmp_path / "backup")
     for more in ((), ("--resume",)):
         told = refused(tmp_path / "backup", "--storage", chain, *more)
@@ -99,10 +105,10 @@ def test_a_backup_is_no_unfinished_export(shop: Shop, chain: Path, tmp_path: Pat
         ("", "the storage URL is empty"),
     ],
 )
-def test_it_has_to_be_a_folder_of_its_own(chain: Path, to: str, told: str) -> None:
+def test_destination_must_be_a_dedicated_directory(chain: Path, to: str, told: str) -> None:
     assert told in refused(to, "--storage", chain)
 
 
-def test_nothing_is_kept_of_noop(chain: Path) -> None:
+def test_export_to_noop_storage_reports_the_row_count(chain: Path) -> None:
     outcome = export("noop://", "--storage", chain, *FEW)
     assert "noop://: 1 row" in outcome.stdout

@@ -1,4 +1,4 @@
-"""Files that wait to be sent away: of an encrypted store, nothing is plain on a disk."""
+"""Tests that export files from an encrypted store stay encrypted while they await upload."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TABLE = pairs_table(ExportKeyFormat.ESCAPED, is_raw=True, api_version=API_V1)
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet"])
-def test_they_are_encrypted_and_whole(tmp_path: Path, kind: str) -> None:
+def test_staged_files_are_encrypted_and_decrypt_correctly(tmp_path: Path, kind: str) -> None:
     cipher = random_cipher()
     output = OutputFile(tmp_path / "file", None, cipher)
     if kind == "csv":

@@ -1,4 +1,4 @@
-"""Which backups are exported, and what is said where they do not have all."""
+"""Tests which backups an export reads, and how it reports missing or corrupt data."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ def repository(chain: Path, tmp_path: Path) -> Path:
     return shutil.copytree(chain, tmp_path / "repository")
 
 
-def test_a_merged_chain_has_the_same(shop: Shop, repository: Path, tmp_path: Path) -> None:
+def test_a_merged_backup_exports_the_same_rows_as_its_chain(
+    shop: Shop, repository: Path, tmp_path: Path
+) -> None:
     assert merged(repository, name="merged").report is not None
     export(tmp_path / "out", "merged", "--storage", repository)
     found = tables_in(tmp_path / "out")
@@ -33,7 +35,9 @@ def test_a_merged_chain_has_the_same(shop: Shop, repository: Path, tmp_path: Pat
     assert found == shop.tables(shop.second)
 
 
-def test_of_several_stores_one_is_chosen(shop: Shop, repository: Path, tmp_path: Path) -> None:
+def test_a_backup_is_selected_by_store_id_or_name(
+    shop: Shop, repository: Path, tmp_path: Path
+) -> None:
     with TikvStore(tmp_path / "other", store_id=2) as store:
         store.must_prewrite_put(b"of-2", b"v", b"of-2", shop.second + 5)
         store.must_commit(b"of-2", shop.second + 5, shop.second + 6)
@@ -59,7 +63,7 @@ def test_an_encrypted_backup_needs_its_key(shop: Shop, tmp_path: Path) -> None:
     assert tables_in(tmp_path / "out") == {("shop", "came"): [(b"5", b"new")]}
 
 
-def test_what_a_backup_lacks_of_which_table_is_said(shop: Shop, tmp_path: Path) -> None:
+def test_rows_missing_from_a_backup_are_reported_per_table(shop: Shop, tmp_path: Path) -> None:
     orders = shop.tidb.now.tables["shop", "orders"]["id"]
     end_key = row_key(orders, number(100))
     backup(shop.path, tmp_path / "r", name="part", end_ts=shop.second, end_key=end_key)
@@ -75,7 +79,7 @@ def test_what_a_backup_lacks_of_which_table_is_said(shop: Shop, tmp_path: Path) 
     assert ("shop", "came") not in found
 
 
-def test_a_damaged_backup_is_told_of(repository: Path, tmp_path: Path) -> None:
+def test_a_corrupt_or_missing_backup_file_is_reported(repository: Path, tmp_path: Path) -> None:
     largest = max((repository / "full").glob("*.sst"), key=lambda path: path.stat().st_size)
     data = bytearray(largest.read_bytes())
     data[len(data) // 3] ^= 1
@@ -95,7 +99,9 @@ def test_a_damaged_backup_is_told_of(repository: Path, tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.thorough
-def test_archives_of_br_are_read(tmp_path: Path, archive: str, rows: int, told: str) -> None:
+def test_backups_taken_by_br_can_be_exported(
+    tmp_path: Path, archive: str, rows: int, told: str
+) -> None:
     done = export(tmp_path / "out", "--storage", require_shared() / archive, "--format", "parquet")
     assert told in done.stdout
     assert sum(map(len, tables_in(tmp_path / "out").values())) == rows

@@ -1,4 +1,4 @@
-"""Exports straight from stores: what counts of them, and what is refused."""
+"""Tests exports directly from stores: which data is included, and which requests are refused."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAIRS = ("tikv", "pairs")
 REGIONS = [(2, b"", b"", 5)]
 
 
-def test_system_tables_come_if_they_are_asked_for(shop: Shop, tmp_path: Path) -> None:
+def test_system_tables_are_exported_if_the_filter_selects_them(shop: Shop, tmp_path: Path) -> None:
     at = "--db", shop.path, "--at", shop.second
     export(tmp_path / "out", *at, "--filter", "mysql.*")
     assert set(tables_in(tmp_path / "out")) == {("mysql", "tidb")}
@@ -25,7 +25,7 @@ def test_system_tables_come_if_they_are_asked_for(shop: Shop, tmp_path: Path) ->
     assert "--filter nobody.*: no table fits" in refused.stderr
 
 
-def test_a_tidb_without_tables_has_databases(tmp_path: Path) -> None:
+def test_databases_are_exported_even_without_tables(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         MadeTidb(store, START_TS).create_database("lone")
         store.set_regions(REGIONS)
@@ -40,7 +40,7 @@ def test_a_tidb_without_tables_has_databases(tmp_path: Path) -> None:
     ]
 
 
-def test_a_table_that_is_being_dropped_is_none(tmp_path: Path) -> None:
+def test_a_table_that_is_being_dropped_is_skipped(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS)
         tidb.create_database("shop")
@@ -51,8 +51,8 @@ def test_a_table_that_is_being_dropped_is_none(tmp_path: Path) -> None:
     assert set(tables_in(tmp_path / "out")) == {("shop", "there")}
 
 
-def test_versions_that_may_be_collected_are_not_exported(tmp_path: Path) -> None:
-    """What is deleted by then is missing in older views, and nothing else tells of it."""
+def test_export_before_the_gc_safe_point_is_refused(tmp_path: Path) -> None:
+    """GC may have removed older versions, and only the safe point reveals that."""
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS)
         before = tidb.mark()
@@ -64,10 +64,10 @@ def test_versions_that_may_be_collected_are_not_exported(tmp_path: Path) -> None
     assert "Specify a later --at, or export a backup from that time" in refused.stderr
 
 
-def test_transactions_of_a_running_store_are_left_to_it(
+def test_locks_are_not_resolved_while_the_store_is_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What became of them is only known where nobody can end them any more."""
+    """A transaction's outcome is certain only once the store has stopped."""
     out, at = tmp_path / "out", ("--db", tmp_path / "store", "--at", 100)
     with TikvStore(tmp_path / "store") as store:
         for key in (b"a", b"b"):
@@ -81,7 +81,7 @@ def test_transactions_of_a_running_store_are_left_to_it(
     assert [row[1] for row in tables_in(out)[PAIRS]] == [b"a", b"b"]
 
 
-def test_a_rocksdb_without_regions_has_raw_pairs(tmp_path: Path) -> None:
+def test_a_rocksdb_without_regions_is_exported_as_rawkv(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         store.put_raw(b"k\xff", b"v")
     assert "add --raw" in export(tmp_path / "out", "--db", tmp_path / "store", code=2).stderr
@@ -91,8 +91,8 @@ def test_a_rocksdb_without_regions_has_raw_pairs(tmp_path: Path) -> None:
         assert tables_in(tmp_path / keys) == {PAIRS: [(shown, b"v")]}
 
 
-def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
-    """Those of a dead store that lie ahead of now are told of, and none is passed over."""
+def test_commits_ahead_of_the_local_clock_fail_the_export(tmp_path: Path) -> None:
+    """Future commits in a stopped store are reported instead of being silently skipped."""
     ahead = (1 << 62) + 10
     with TikvStore(tmp_path / "store") as store:
         store.must_prewrite_put(b"k", b"v", b"k", ahead)
@@ -120,5 +120,5 @@ def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused(tmp_path: Path, args: tuple[str, ...], told: str) -> None:
+def test_invalid_options_are_refused(tmp_path: Path, args: tuple[str, ...], told: str) -> None:
     assert told in export(tmp_path / "out", *args, code=2).stderr

@@ -1,4 +1,4 @@
-"""New names of tables, as --rename has them."""
+"""Tests the parsing and application of `--rename` rules."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bkctl.errors import UsageError
 from bkctl.tidb.rewrite.rename_rules import Renames, with_new_names
 
 
-def test_tables_win_over_their_databases() -> None:
+def test_table_rules_take_precedence_over_database_rules() -> None:
     renames = Renames.parse(["Shop=shop2", "shop.Orders=old.orders", "`a.b`.`c=``d`=x.`y.z`"])
     assert renames.of("shop", "orders") == ("old", "orders")
     assert renames.of("SHOP", "items") == ("shop2", "items")
@@ -19,12 +19,12 @@ def test_tables_win_over_their_databases() -> None:
 @pytest.mark.parametrize(
     "text", ["", "a", "a=", "a.b=c", "a=b.c", "a.b.c=d.e", "a=b=c", "a=" + "b" * 65]
 )
-def test_what_is_no_rename(text: str) -> None:
+def test_an_invalid_rule_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--rename"):
         Renames.parse([text])
 
 
-def test_renames_must_fit_and_leave_names_apart() -> None:
+def test_unused_duplicate_and_colliding_rules_are_refused() -> None:
     tables = [("shop", "a"), ("shop", "b"), ("old", "a")]
     Renames.parse(["shop=new"]).check_used(tables)
     for rules, why in (
@@ -38,7 +38,7 @@ def test_renames_must_fit_and_leave_names_apart() -> None:
         Renames.parse(["a=b", "A=c"])
 
 
-def test_statements_follow_names_but_texts_do_not() -> None:
+def test_identifiers_are_renamed_but_string_literals_are_not() -> None:
     names = {("shop", "a"): ("n`ew", "b")}
     statement = "SELECT `Shop`.`a`.`id`, 'it''s `shop`.`a`' FROM `shop`.`a`, `shop`.`ab`"
     assert with_new_names(statement, names) == (

@@ -1,4 +1,4 @@
-"""Rows and entries of indexes with other ids; those of a real TiDB: tests/system/real_tikv."""
+"""Tests rewriting the IDs in rows and index entries. See tests/system/real_tikv for real TiDB."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.tidb.made import number, row_v1, row_v2
 
 
 @pytest.mark.parametrize("encode", [row_v1, row_v2])
-def test_columns_get_their_new_ids_and_others_go(encode: object) -> None:
+def test_mapped_columns_get_new_ids_and_unmapped_ones_are_removed(encode: object) -> None:
     assert callable(encode)
     draw = random.Random(4)
     for _ in range(300):
@@ -37,7 +37,7 @@ def test_rows_older_than_a_column_get_its_default(encode: object) -> None:
     assert rows.renumber(encode({1: b"a", 3: None})) == encode({2: b"a", 5: None, 6: None})
 
 
-def test_entries_of_indexes() -> None:
+def test_index_entries_get_new_column_and_partition_ids() -> None:
     restored, moved = row_v2({4: b"Text"}), row_v2({2: b"Text"})
     handle = b"\x7f" + struct.pack(">H", 5) + b"clust"
     entries = EntryIds({4: 2}, {77: 5001})
@@ -54,7 +54,7 @@ def test_entries_of_indexes() -> None:
         entries.renumber(b"\x08\x7e" + number(78) + bytes(8))
 
 
-def test_checksums_are_left_out() -> None:
+def test_row_checksums_are_removed() -> None:
     row = row_v2({1: b"a", 2: None, 3: b"bc"})
     with_sum = row[:1] + b"\x02" + row[2:] + b"\x01" + bytes(4)
     assert without_checksum(with_sum) == row
@@ -65,6 +65,6 @@ def test_checksums_are_left_out() -> None:
 @pytest.mark.parametrize(
     "row", [b"\x80", b"\x80\0\x02\0\0\0\x01", b"\x08\x02", b"\x05", b"\x08\x02\xee"]
 )
-def test_what_is_no_row_is_damage(row: bytes) -> None:
+def test_a_malformed_row_raises_corruption_error(row: bytes) -> None:
     with pytest.raises(CorruptionError):
         RowIds({1: 1}, {}).renumber(row)

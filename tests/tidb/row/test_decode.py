@@ -16,7 +16,7 @@ def columns(rng: random.Random) -> dict[int, bytes | None]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_each_text_of_a_row_is_read(seed: int) -> None:
+def test_every_string_column_is_read_in_both_row_formats(seed: int) -> None:
     row = columns(random.Random(seed))
     for stored in (row_v1(row), row_v2(row)):
         assert {each: text_in_row(stored, each) for each in row} == row
@@ -24,7 +24,7 @@ def test_each_text_of_a_row_is_read(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_rows_that_are_cut_or_changed_are_damage_at_most(seed: int) -> None:
+def test_truncated_or_altered_rows_raise_only_corruption_error(seed: int) -> None:
     rng = random.Random(seed)
     row = {each: value and value[:40] for each, value in columns(rng).items()}
     for stored in (row_v1(row), row_v2(row)):
@@ -38,7 +38,7 @@ def test_rows_that_are_cut_or_changed_are_damage_at_most(seed: int) -> None:
                 continue
 
 
-def test_clustered_keys_begin_with_their_text() -> None:
+def test_the_leading_string_of_a_clustered_key_is_decoded() -> None:
     assert (
         text_in_handle(b"\x01" + eb(b"new_collation_enabled") + b"\x03") == b"new_collation_enabled"
     )

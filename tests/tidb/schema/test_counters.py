@@ -54,7 +54,7 @@ def test_a_counter_is_found_in_an_intermediate_or_dropped_database(
     assert stored.archived("t")["auto_inc_id"] == 901
 
 
-def test_copies_are_compared_in_the_order_of_their_counter() -> None:
+def test_counter_copies_are_compared_by_signedness_and_direction() -> None:
     unsigned = with_counters(table_info(7, "t", cols=UNSIGNED), {b"TID": [5, HIGH - (1 << 64)]})
     assert read_model(unsigned, "t").auto_inc_id == HIGH + 1
     descending = table_info(7, "s", sequence=sequence_info(increment=-1))
@@ -70,7 +70,7 @@ def test_copies_are_compared_in_the_order_of_their_counter() -> None:
         (UNSIGNED, -1, MAX_UNSIGNED),
     ],
 )
-def test_high_counters_fit_in_an_archive_and_do_not_restart(
+def test_high_counters_fit_in_backupmeta_and_do_not_restart(
     cols: list[Any], stored: int, next_id: int
 ) -> None:
     document = archived({"TID": stored}, cols=cols)

@@ -1,5 +1,7 @@
-"""CREATE statements of TableInfos with everything that TiDB knows; real ones:
-tests/system/real_tikv."""
+"""Tests the CREATE statements generated for each TiDB table feature.
+
+Definitions from a real TiDB are tested in tests/system/real_tikv.
+"""
 
 from __future__ import annotations
 
@@ -88,12 +90,12 @@ def kind(number: int, **more: Any) -> Json:
         ({"type": kind(245), "comment": "a\n'b'"}, "json DEFAULT NULL COMMENT 'a\\n''b'''"),
     ],
 )
-def test_columns(changed: Json, line: str) -> None:
+def test_column_definitions(changed: Json, line: str) -> None:
     second = column(2, "v") | {"default": None} | changed
     assert f"`v` {line}" in created(cols=[column(1, "id", 515, 8), second])
 
 
-def test_keys() -> None:
+def test_index_definitions() -> None:
     hidden = column(3, "_V$_e_0") | {"hidden": True, "generated_expr_string": "lower(`v`)"}
     indexes = [
         index(1, "PRIMARY") | {"is_primary": True, "is_unique": True},
@@ -158,7 +160,7 @@ def test_a_partition_expression_gains_no_parentheses(stored: str, written: str) 
     assert f"PARTITION BY RANGE ({written})\n" in statement
 
 
-def test_options() -> None:
+def test_table_options() -> None:
     ttl = {"column": name_of("at"), "interval_expr": "3", "interval_time_unit": 5, "enable": True}
     statement = created(
         cols=[column(1, "id", 3, 8)],
@@ -183,7 +185,7 @@ def test_options() -> None:
     )
 
 
-def test_what_mariadb_has_no_collation_for() -> None:
+def test_collations_unknown_to_mariadb_are_put_in_version_comments() -> None:
     collation = "utf8mb4_0900_ai_ci"
     changed = column(2, "v") | {"default": None}
     changed["type"] |= {"Charset": "gb18030", "Collate": "gb18030_bin"}
@@ -195,7 +197,7 @@ def test_what_mariadb_has_no_collation_for() -> None:
     )
 
 
-def test_partitions() -> None:
+def test_partition_clauses() -> None:
     made = partitioned([10, 11])
     assert created(partition=made).endswith(
         "PARTITION BY RANGE (`id`)\n"
@@ -233,7 +235,7 @@ def test_foreign_keys_and_databases() -> None:
     )
 
 
-def test_what_cannot_be_written_is_told() -> None:
+def test_unsupported_or_invalid_definitions_raise_errors() -> None:
     columnar = index(1, "x") | {"vector_index": {"dimension": 3, "distance_metric": "L2"}}
     with pytest.raises(UsageError, match="only TiFlash supports"):
         created(index_info=[columnar])

@@ -39,7 +39,7 @@ def full(store: Path, **options: object) -> None:
     assert report.notes == ()
 
 
-def test_archive_has_a_schema_and_files_of_its_own_for_each_table(tmp_path: Path) -> None:
+def test_backup_has_a_schema_and_separate_files_for_each_table(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS)
         plain = tidb.create_table(
@@ -138,7 +138,7 @@ def test_counters_are_written_as_br_writes_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("stored", "told"), [("True", "True"), ("False", "False"), (None, "False")]
 )
-def test_collations_are_those_of_mysql_tidb(
+def test_the_new_collations_setting_is_read_from_mysql_tidb(
     tmp_path: Path, stored: str | None, told: str, clustered: bool
 ) -> None:
     with TikvStore(tmp_path / "store") as store:
@@ -162,7 +162,7 @@ def small(path: Path) -> tuple[int, MadeTidb]:
         return tidb.mark(), tidb
 
 
-def test_tables_that_are_not_whole_are_not_told_of(tmp_path: Path) -> None:
+def test_incomplete_tables_are_omitted_from_backupmeta(tmp_path: Path) -> None:
     end_ts, _ = small(tmp_path / "store")
     cut = row_key(102, b"")[:9]
     report = backup(
@@ -184,7 +184,7 @@ def test_tables_that_are_not_whole_are_not_told_of(tmp_path: Path) -> None:
     ],
     ids=["row", "schema"],
 )
-def test_tables_with_keys_given_up_while_they_were_read_are_not_told_of(
+def test_tables_with_skipped_corrupt_keys_are_omitted_from_backupmeta(
     tmp_path: Path, key: bytes, tables: set[tuple[str, str]], note: str
 ) -> None:
     end_ts, _ = small(tmp_path / "store")
@@ -198,7 +198,7 @@ def test_tables_with_keys_given_up_while_they_were_read_are_not_told_of(
     assert TablesArchive.in_folder(tmp_path / "repo" / "n-partial").tables().keys() == tables
 
 
-def test_schemas_that_cannot_be_read_make_it_transactional(
+def test_unreadable_schemas_give_a_backup_without_table_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end_ts, tidb = small(tmp_path / "store")
@@ -216,7 +216,7 @@ def test_schemas_that_cannot_be_read_make_it_transactional(
     assert not (tmp_path / "repo" / "b" / "backupmeta").exists()
 
 
-def test_damage_of_what_is_told_beside_backupmeta_is_found(
+def test_corrupt_or_missing_backupmeta_side_files_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end_ts, _ = small(tmp_path / "store")
@@ -237,7 +237,7 @@ def test_damage_of_what_is_told_beside_backupmeta_is_found(
             path.write_bytes(whole)
 
 
-def test_encrypted_backups_tell_of_tables_only_if_asked(tmp_path: Path) -> None:
+def test_encrypted_backups_list_tables_only_on_request(tmp_path: Path) -> None:
     end_ts, _ = small(tmp_path / "store")
     cipher = random_cipher()
     full(tmp_path / "store", end_ts=end_ts, cipher=cipher)

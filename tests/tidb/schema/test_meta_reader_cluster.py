@@ -1,4 +1,4 @@
-"""Tables of a cluster of three stores, taken at one place and in parts."""
+"""Tests the table schemas in backups of a three-store cluster, taken at once or per store."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> tuple[list[Path], int, Moment]:
     return stores, end_ts, tidb.at(marked)
 
 
-def test_tables_of_a_cluster_are_told_however_it_is_taken(
+def test_single_and_per_store_cluster_backups_list_the_tables(
     cluster: tuple[list[Path], int, Moment], tmp_path: Path
 ) -> None:
     stores, end_ts, moment = cluster

@@ -1,4 +1,4 @@
-"""Tables that come, change and go, backed up as of many moments and held against the model."""
+"""Compares backups of created, altered and dropped tables with a model, at many timestamps."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Life:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_every_moment_is_what_br_wants(
+def test_backups_at_every_timestamp_have_the_schemas_br_expects(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Keys by the names of their tables."""
+"""Tests parsing keys that are written with table names, such as `shop.orders_r7`."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ CLUSTERED = b"\x01" + eb(b"key")
         ("ünï-DB.tab.le 表_r1", row_key(14, number(1))),
     ],
 )
-def test_keys_are_read_by_names_in_letters_of_any_case(text: str, raw_key: bytes) -> None:
+def test_table_names_in_keys_are_case_insensitive(text: str, raw_key: bytes) -> None:
     assert NamedKeys(TABLES).key(text) == raw_key
 
 
@@ -76,7 +76,7 @@ def test_keys_are_read_by_names_in_letters_of_any_case(text: str, raw_key: bytes
         row_key(14, number(7)),
     ],
 )
-def test_what_is_shown_is_read_back(raw_key: bytes) -> None:
+def test_a_displayed_key_parses_back_to_the_same_key(raw_key: bytes) -> None:
     naming.use(TableNames.of(TABLES))
     try:
         shown = describe_key(raw_key)
@@ -98,12 +98,12 @@ def test_what_is_shown_is_read_back(raw_key: bytes) -> None:
         ("shop.words_rkey", "clustered and not an integer"),
     ],
 )
-def test_what_is_no_key_is_told_with_its_cause(text: str, words: str) -> None:
+def test_an_invalid_key_is_refused_with_the_cause(text: str, words: str) -> None:
     with pytest.raises(UsageError, match=words):
         NamedKeys(TABLES).key(text)
 
 
-def test_a_name_that_two_tables_share_is_none() -> None:
+def test_a_key_that_matches_two_tables_is_refused() -> None:
     """Names may have dots: one is `b.c` of `a`, the other `c` of `a.b`."""
     names = NamedKeys([table("a", 5, "b.c"), table("a.b", 7, "c")])
     with pytest.raises(UsageError, match="write t5_r1 or t7_r1"):
@@ -113,7 +113,7 @@ def test_a_name_that_two_tables_share_is_none() -> None:
         names.key("a.b_r1")
 
 
-def test_a_name_by_itself_is_all_of_what_has_it() -> None:
+def test_a_table_partition_or_index_name_gives_its_key_range() -> None:
     names = NamedKeys(TABLES)
     assert names.key_range("shop.Orders") == (of_table(5), of_table(6))
     assert names.key_range("shop.Orders_r") == (row_key(5, b""), row_key(5, b"\xff" * 9))

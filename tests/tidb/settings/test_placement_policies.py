@@ -56,7 +56,9 @@ def policy(**options: Any) -> PlacementPolicy:
         ),
     ],
 )
-def test_rules(options: dict[str, Any], expected: list[str]) -> None:
+def test_policy_options_give_the_expected_pd_rules(
+    options: dict[str, Any], expected: list[str]
+) -> None:
     rules = derive_rules(policy(**options, survival_preferences="[region, zone]"))
     shown = [" ".join(map(str, (rule.role, rule.count, *rule.constraints))) for rule in rules]
     assert shown == expected
@@ -66,7 +68,7 @@ def test_rules(options: dict[str, Any], expected: list[str]) -> None:
 @pytest.mark.parametrize(
     "text", ["- +a=b", "+a=b: 3", "{+a=b:3}", "{+a=b: 010}", '["+a=\\x62"]', "[+a=b] # c", "[a]"]
 )
-def test_other_yaml_is_not_guessed_at(text: str) -> None:
+def test_unsupported_yaml_syntax_is_refused(text: str) -> None:
     with pytest.raises(UnsupportedPolicyError, match="does not support the syntax"):
         derive_rules(policy(constraints=text))
 

@@ -36,7 +36,9 @@ def replay(*jobs: bytes) -> tuple[dict[int, str], list[str]]:
         ("ATTRIBUTES ''", {}),
     ],
 )
-def test_the_last_successful_statement_counts(clause: str, expected: dict[int, str]) -> None:
+def test_the_last_successful_statement_sets_the_attributes(
+    clause: str, expected: dict[int, str]
+) -> None:
     assert replay(
         job(49, PLAIN, "ALTER TABLE t ATTRIBUTES 'old=1'"),
         job(49, PLAIN, f"ALTER TABLE `attributes` {clause}"),

@@ -1,4 +1,4 @@
-"""What older rows have in a column that was added with a default."""
+"""Tests the default value that older rows get for a column that was added later."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_default_is_cast_as_an_insert_would(kind: int, default: str, text: str
     assert shown(kind, default) == text.encode()
 
 
-def test_numbers_have_as_many_digits_as_their_column() -> None:
+def test_defaults_are_rounded_to_the_precision_of_the_column() -> None:
     assert shown(DECIMAL, "1.005", 5, 2) == b"1.01"
     assert shown(DECIMAL, "-0.001", 5, 2) == b"0.00"
     assert shown(DECIMAL, "1", 65, 30) == b"1." + b"0" * 30
@@ -98,7 +98,7 @@ def test_numbers_have_as_many_digits_as_their_column() -> None:
     assert shown(INT, "4294967295", 10, 0, Flag=UNSIGNED) == b"4294967295"
 
 
-def test_bytes_are_filled_up_and_cut() -> None:
+def test_binary_defaults_are_padded_or_truncated() -> None:
     assert shown(CHAR, "ab", 4, **BINARY) == b"ab\0\0"
     assert shown(CHAR, "\ufffd\0\0", 3, **BINARY) == b"\xef\xbf\xbd"
     assert shown(VARCHAR, "ab ", 9, **BINARY) == b"ab "
@@ -119,12 +119,14 @@ def test_bytes_are_filled_up_and_cut() -> None:
         (16, "b2", 0x6232),
     ],
 )
-def test_bits_are_bytes_or_words(width: int, default: str, number: int) -> None:
+def test_bit_defaults_are_parsed_as_bytes_or_bit_literals(
+    width: int, default: str, number: int
+) -> None:
     found = shown(BIT, default, width)
     assert found == number.to_bytes((width + 7) // 8, "big")
 
 
-def test_names_are_found_among_those_of_the_column() -> None:
+def test_enum_and_set_defaults_are_matched_to_column_members() -> None:
     names = {"Elems": ["a", "b", ""]}
     assert shown(ENUM, "b", **names) == b"b"
     assert shown(ENUM, "", **names) == b""
@@ -133,6 +135,6 @@ def test_names_are_found_among_those_of_the_column() -> None:
     assert shown(SET, "", **names) == b""
 
 
-def test_what_fits_no_type_is_told_with_its_column() -> None:
+def test_an_invalid_default_is_reported_with_its_column_name() -> None:
     with pytest.raises(UsageError, match="column 'v' was added with the default 'soon'"):
         shown(DATETIME, "soon")

@@ -1,4 +1,4 @@
-"""JSON documents that random tables have none of."""
+"""Tests JSON edge cases that the randomly generated tables do not cover."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.tidb.sql_json import ARRAY, DATE, OPAQUE, Special, stored_json
 
 
 @pytest.mark.parametrize("depth", [200, 9000])
-def test_documents_may_be_nested_as_deep_as_tidb_lets_them(depth: int) -> None:
+def test_deeply_nested_documents_are_decoded(depth: int) -> None:
     stored = stored_json([])
     for _ in range(depth):
         stored = bytes([ARRAY]) + struct.pack("<IIBI", 1, 12 + len(stored), ARRAY, 13) + stored[1:]
     assert json_text(stored) == "[" * (depth + 1) + "]" * (depth + 1)
 
 
-def test_a_document_that_has_itself_in_it_ends() -> None:
+def test_a_self_referencing_document_is_reported_as_corrupt() -> None:
     itself = struct.pack("<BI", ARRAY, 0)
     for count in (1, 2, 1000):
         stored = bytes([ARRAY]) + struct.pack("<II", count, 8 + 5 * count) + itself * count
@@ -27,7 +27,7 @@ def test_a_document_that_has_itself_in_it_ends() -> None:
             json_text(stored)
 
 
-def test_one_text_is_not_in_many_places() -> None:
+def test_overlapping_strings_are_reported_as_corrupt() -> None:
     stored = stored_json(["x" * 1000, "y"] * 50)
     (first,) = struct.unpack_from("<I", stored, 10)
     again = b"".join(struct.pack("<BI", 12, first) for _ in range(100))

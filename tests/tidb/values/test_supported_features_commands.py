@@ -206,7 +206,7 @@ def test_a_table_that_fails_its_check_does_not_stop_the_others(
         (False, ["unenforced", "enforced"], "'enforced' to shop.plain is not enforced"),
     ],
 )
-def test_a_foreign_key_that_was_never_enforced_does_not_become_so(
+def test_restore_does_not_enable_an_unenforced_foreign_key(
     made: Backup, tmp_path: Path, enforces: bool, added: list[str], note: str
 ) -> None:
     with target(made, tmp_path) as into:

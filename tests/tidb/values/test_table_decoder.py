@@ -1,4 +1,4 @@
-"""Rows of random tables, read column by column and held against the values they were made of."""
+"""Decodes the rows of random tables, and compares them with the values that were encoded."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def read(table: MadeTable, rows: list[MadeRow]) -> list[dict[str, bytes | None]]
 
 
 @pytest.mark.parametrize("seed", range(rounds(8, soak=400)))
-def test_each_row_is_shown_as_sql_has_it(seed: int) -> None:
+def test_each_row_is_formatted_as_sql_displays_it(seed: int) -> None:
     for number in range(TABLES):
         table = MadeTable(random.Random(f"{seed} {number}"))
         rows = [table.row() for _ in range(20)]
@@ -35,7 +35,7 @@ def test_each_row_is_shown_as_sql_has_it(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(rounds(3, soak=400)))
-def test_damage_is_told_by_the_row_that_has_it(seed: int) -> None:
+def test_a_corrupt_row_is_identified_and_does_not_affect_other_rows(seed: int) -> None:
     for number in range(TABLES):
         rng = random.Random(f"{seed} {number}")
         table = MadeTable(rng)
@@ -74,7 +74,7 @@ def change(rng: random.Random, row: MadeRow) -> MadeRow:
 
 
 @pytest.mark.parametrize("number", range(len(MAKERS)))
-def test_columns_may_have_no_value_at_all(number: int) -> None:
+def test_empty_batches_and_all_null_columns_are_decoded(number: int) -> None:
     made_type = MAKERS[number](random.Random(number))
     column = made.column(2, "v") | {"type": made_type.fields}
     table = read_model(made.table_info(1, "t", cols=[made.column(1, "id", 3, 8), column]), "t")
@@ -84,7 +84,7 @@ def test_columns_may_have_no_value_at_all(number: int) -> None:
         assert found == [{"id": b"%d" % row, "v": None} for row in range(len(stored))]
 
 
-def test_numbers_that_do_not_fit_their_column_are_as_sql_has_them() -> None:
+def test_out_of_range_integers_are_formatted_as_sql_displays_them() -> None:
     column = made.column(1, "v", UNSIGNED, 3)
     table = read_model(made.table_info(1, "t", cols=[column], pk_is_handle=False), "t")
     stored = ByteStrings.of([made.row_v2({1: b"\xff" * 8})])
