@@ -32,12 +32,14 @@ REFSCAN, LDB, TAR = "refscan", "ldb", "tar"
 
 
 class BenchmarkInput(Struct, frozen=True):
-    """A store to benchmark. `db` is the value of `--db`, and `files` is the RocksDB directory in
-    it.
+    """A store to benchmark, with the settings for backing it up.
 
-    `options` are the options of `bkctl backup` that select the data. Timestamps are TSOs; if
-    `start_ts` is None, no incremental backup is measured. `regions` holds the start and end keys of
-    the planned ranges, not encoded.
+    - `db`: the value of `--db`.
+    - `files`: the RocksDB directory inside `db`.
+    - `options`: the options of `bkctl backup` that select the data.
+    - `regions`: the unencoded start and end keys of the key ranges to back up.
+    - `end_ts`: the TSO as of which the store is backed up.
+    - `start_ts`: the TSO at which an incremental backup starts, or None to measure none.
     """
 
     name: str
@@ -81,14 +83,16 @@ class Contestant(Struct, frozen=True):
 
 
 def find_peers() -> dict[str, Path]:
-    """Return the paths of the installed comparison tools by name.
+    """Return the paths of the installed tools that bkctl is benchmarked against, by name.
 
-    Raises UsageError if $REFSCAN is set but is not an executable program.
+    The tools are refscan (a C++ reference implementation of the backup), ldb and tar. Raise
+    UsageError if $REFSCAN is set but is not an executable program.
     """
     named = os.environ.get("REFSCAN")
     if named and not shutil.which(named):
         raise UsageError(
-            f"REFSCAN={named} is not an executable program. Correct the variable or unset it"
+            f"REFSCAN={named} is not an executable program. This environment variable names the "
+            "refscan tool that bkctl is benchmarked against; correct it or unset it"
         )
     found = {
         REFSCAN: shutil.which(named or REFSCAN),
@@ -184,7 +188,7 @@ def _ldb(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
         store = _writable_copy(subject, folder)
         command = [program, "backup", f"--db={store}", f"--backup_dir={out}"]
         measured = run_measured(LDB, [*command, f"--num_threads={jobs}"], folder)
-        return ToolResult(_run(measured, None), _size_of(out), None)
+        return ToolResult(_run(measured, None), _total_file_size(out), None)
 
     return Contestant(LDB, FULL, None, jobs, run)
 
@@ -195,7 +199,7 @@ def _tar(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
         zstd = f"--use-compress-program=zstd -q -T{jobs}"
         command = [program, "-C", subject.files, zstd, "-cf", out, "."]
         measured = run_measured(TAR, command, folder)
-        return ToolResult(_run(measured, None), _size_of(out), None)
+        return ToolResult(_run(measured, None), _total_file_size(out), None)
 
     return Contestant(TAR, FULL, None, jobs, run)
 
@@ -226,6 +230,6 @@ def _encoded(raw_key: bytes) -> str:
     return encode(raw_key).hex().upper() if raw_key else ""
 
 
-def _size_of(path: Path) -> int:
+def _total_file_size(path: Path) -> int:
     files = [path] if path.is_file() else path.rglob("*")
     return sum(file.stat().st_size for file in files if file.is_file())

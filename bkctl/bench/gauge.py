@@ -29,9 +29,9 @@ _RSS_UNIT = 1 if sys.platform == "darwin" else 1024
 
 
 def main() -> None:
-    """Run the command to be measured, and write its resource usage to the result file.
+    """Run `gauge.py RESULT COMMAND...`: execute COMMAND, and write its resource usage to RESULT.
 
-    The exit code is 0 even if the command fails.
+    This script's exit code is 0 even if the command fails.
     """
     result, *command = sys.argv[1:]
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)

@@ -17,7 +17,11 @@ _BYTES_FLAG, _INT_FLAG = b"\x01", b"\x03"
 
 
 def data_keys(rows: U64, per_table: int, first_table: int, rng: np.random.Generator) -> list[bytes]:
-    """Return the TiKV data keys of `rows` in key order, without timestamps."""
+    """Generate the TiKV data keys of benchmark rows, in key order and without timestamps.
+
+    `rows` holds the row numbers. Each table gets `per_table` consecutive rows, and table IDs start
+    at `first_table`.
+    """
     texts = _digits(rng.integers(0, _LONGEST_TEXT, len(rows), endpoint=True), rng).tolist()
     return [
         b"z" + encode(_raw_key(first_table + row // per_table, row % per_table, per_table, text))
@@ -37,9 +41,10 @@ def _integer(number: int) -> bytes:
 
 
 def values(rows: U64, per_table: int, usual: int, rng: np.random.Generator) -> list[bytes]:
-    """Generate the values of the benchmark rows.
+    """Generate a value of random digits for each benchmark row number in `rows`.
 
-    An index entry gets one byte. A table row gets between 1 and `2 * usual - 1` bytes.
+    The first half of each table's `per_table` rows are index entries, which get one byte. The
+    others get between 1 and `2 * usual - 1` bytes, so `usual` is their average length.
     """
     lengths = rng.integers(1, 2 * usual, len(rows))
     lengths[rows % np.uint64(per_table) < per_table // 2] = 1

@@ -56,10 +56,12 @@ class BenchmarkRun(Struct, frozen=True):
 class Result(Struct, frozen=True):
     """The measurements of all benchmark runs of one tool with one set of options.
 
-    The runs are in chronological order, and sizes are in bytes. `codec` is None for a tool whose
-    compression cannot be chosen. `kvs` is None for a tool that only copies files. `plain_bytes` is
-    the uncompressed size of the backup's keys and values, regardless of how many bytes the tool
-    read.
+    - `codec`: the compression codec; None for a tool whose compression cannot be chosen.
+    - `kvs`: the number of key-value pairs; None for a tool that only copies files.
+    - `plain_bytes`: the uncompressed size of the backup's keys and values, regardless of how
+      many bytes the tool read.
+    - `size`: the size of the tool's output in bytes.
+    - `runs`: the measurements of each run, in chronological order.
     """
 
     tool: str
@@ -74,7 +76,10 @@ class Result(Struct, frozen=True):
 
     @property
     def seconds(self) -> Spread | None:
-        """The durations that the tool itself reports, or None if it reports none."""
+        """The median, minimum and maximum of the run times that the benchmarked tool reports.
+
+        The times are in seconds. The value is None if the tool does not report its run time.
+        """
         own = [run.seconds for run in self.runs if run.seconds is not None]
         return Spread.of(own) if len(own) == len(self.runs) else None
 
@@ -90,7 +95,11 @@ class Result(Struct, frozen=True):
 
     @property
     def working(self) -> Spread:
-        """The durations that the tool reports, or the elapsed times if it reports none."""
+        """The median, minimum and maximum of the run times from which throughput is calculated.
+
+        These are the times that the benchmarked tool reports, or wall-clock times if it reports
+        none.
+        """
         return self.seconds or self.wall
 
     @property
@@ -204,9 +213,12 @@ class _WrittenResult(Struct, frozen=True):
     kvs: int | None = None
 
     def result(self) -> Result:
-        """Convert the JSON form to a Result, or raise ValueError if it is inconsistent."""
+        """Convert this benchmark result from its JSON form; raise ValueError if it is invalid."""
         if self.backup not in BACKUPS:
-            raise ValueError(f"the backup type {self.backup!r} is not one of {', '.join(BACKUPS)}")
+            raise ValueError(
+                f"a benchmark result is invalid: the backup type {self.backup!r} is not one "
+                f"of {', '.join(BACKUPS)}"
+            )
         own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
         columns = own, self.wall.runs, self.cpu.runs, self.peaks
         if len(set(map(len, columns))) > 1:

@@ -255,8 +255,10 @@ class _Scores:
         self._content: dict[bool, tuple[int, int, int]] = {}
 
     def add(self, contestant: Contestant, outcome: ToolResult) -> None:
-        """Record a run, or raise BkctlError if its backup differs from those of
-        the earlier runs.
+        """Record one benchmark run of a tool.
+
+        Raise BkctlError if the run backed up different data than earlier runs of the same backup
+        type.
         """
         is_full = contestant.backup == FULL
         if outcome.content is not None:
@@ -271,11 +273,11 @@ class _Scores:
         self._runs.setdefault(contestant, []).append(outcome)
 
     def drop(self, tool: str) -> None:
-        """Discard all runs of a tool."""
+        """Discard all benchmark measurements of a tool, because one of its runs failed."""
         self._runs = {each: runs for each, runs in self._runs.items() if each.tool != tool}
 
     def results(self) -> Iterator[Result]:
-        """Yield one result for each combination of tool and options."""
+        """Yield the collected benchmark measurements for each combination of tool and options."""
         for contestant, outcomes in self._runs.items():
             kvs, plain_bytes, _ = self._content[contestant.backup == FULL]
             yield Result(

@@ -52,11 +52,14 @@ _PUT, _ROLLBACK = b"PR"
 
 
 class StoreKind(Struct, frozen=True):
-    """The parameters of a generated store. Its row count is the requested count divided by `share`.
+    """The parameters of a store that is generated for the benchmark.
 
-    Each row has 1 to `versions` versions. Values of up to 255 bytes are stored in the `write`
-    column family. The store has 16 Regions, or Regions of `region_rows` rows each. If `is_mixed` is
-    set, `mixed_rows` generates the keys and values.
+    - `value_length`: the size of values. Up to 255 bytes, they are stored in the write CF.
+    - `share`: the benchmark's requested row count is divided by this number.
+    - `versions`: the maximum number of MVCC versions per row; the minimum is 1.
+    - `is_cold`: all data is in one RocksDB level, as after a full compaction.
+    - `is_mixed`: keys and values vary in length; the module `mixed_rows` generates them.
+    - `region_rows`: the number of rows per Region, or None for a store of 16 Regions.
     """
 
     word: str
@@ -185,8 +188,9 @@ _Records = tuple[int, str, ByteStrings, ByteStrings, U64 | None]
 def _records(
     kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
 ) -> Iterator[_Records]:
-    """Yield the level, column family, keys, values and commit timestamps for
-    `rows`, in key order.
+    """Generate the RocksDB records of a benchmark store for the row numbers in `rows`.
+
+    Yield tuples of RocksDB level, column family, sorted keys, values and commit timestamps.
     """
     raw_keys = _raw_keys(rows, per_table)
     if kind.is_raw:

@@ -77,9 +77,10 @@ def _heads(jobs: int) -> tuple[str, str]:
 
 
 def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str]:
-    """Format a result's throughput and its speed relative to the refscan tool, for a table.
+    """Format two table cells: a benchmark result's throughput, and its speed relative to refscan.
 
-    A value that was not measured is an empty string.
+    refscan is a C++ reference implementation of the backup. A cell is empty if its value was not
+    measured.
     """
     if result is None:
         return "", ""

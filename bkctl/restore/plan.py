@@ -37,19 +37,19 @@ DEFAULT_JOBS = 4
 class RestoreRequest(Struct, frozen=True):
     """The options of a restore: which backup to restore, which of its keys, and where to.
 
-    The backup is the one called `name`, or the newest that ends at or before the timestamp `at`.
-    Without either, it is the newest backup. `store_id` selects the store if the repository has
-    backups of several stores.
-
-    The directory `target` must be missing or empty. With `update`, it may also hold an earlier
-    restore of the same backup chain.
-
-    `start_key` and `end_key` are raw user keys, empty for no limit. `tables` limits the restore to
-    the rows and indexes of those tables. `allow_gaps` restores the complete key ranges of a chain
-    that has gaps. `partial` permits a backup of a corrupt store, in which keys are missing.
-
-    `jobs` files are fetched concurrently, at no more than `rate_limit` bytes per second in total.
-    The files are checked only if `verify` is set. `cipher` decrypts encrypted files.
+    - `target`: the directory to restore into, which must be missing or empty.
+    - `name`, `at`: restore the backup of this name, or the newest that ends at or before this
+      timestamp. Without either, the newest backup is restored.
+    - `start_key`, `end_key`: the range of raw user keys to restore; empty for no limit.
+    - `verify`: check the backup's files.
+    - `jobs`: the number of files to fetch concurrently.
+    - `cipher`: decrypts encrypted files.
+    - `allow_gaps`: if the backup chain has gaps, restore its complete key ranges.
+    - `tables`: restore only the rows and indexes of these tables.
+    - `update`: `target` may also hold an earlier restore of the same backup chain.
+    - `rate_limit`: the maximum bytes per second for all fetches together.
+    - `store_id`: selects the store if the repository has backups of several stores.
+    - `partial`: permit a backup of a corrupt store, in which keys are missing.
     """
 
     storage: StorageSpec
@@ -70,17 +70,17 @@ class RestoreRequest(Struct, frozen=True):
 
 
 class RestorePlan(Struct, frozen=True):
-    """The plan of a restore: the backups and the files to restore, in order.
+    """The backups and files that a restore will read, and the problems found while planning.
 
-    The plan also lists any corruption that was found. `left_out` counts the files that have none of
-    the requested keys. `is_held` means that the target is already up to date.
-
-    `holes` are the key ranges for which the backup chain is incomplete. `uncovered` are the key
-    ranges that it never covered. `limited_to` is the key range that the backups were limited to, if
-    any.
-
-    `damaged_newer` names corrupt backups that may be newer than the selected one. `warnings`
-    describe other backups that were skipped in favor of this chain.
+    - `chain`, `files`: the backups and their SST files, in the order of restoring.
+    - `left_out`: the number of files that have none of the requested keys.
+    - `findings`: corruption found in the backups.
+    - `damaged_newer`: the names of corrupt backups that may be newer than the selected one.
+    - `holes`: the key ranges for which the backup chain is incomplete.
+    - `uncovered`: the key ranges that the chain never covered.
+    - `limited_to`: the key range that the backups were limited to, if any.
+    - `is_held`: the target directory is already up to date.
+    - `warnings`: messages about other backups that were skipped in favor of this chain.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -96,7 +96,7 @@ class RestorePlan(Struct, frozen=True):
 
     @property
     def end_ts(self) -> int:
-        """The timestamp of the restored data."""
+        """The TSO as of which the data is restored: the end timestamp of the newest backup."""
         return self.chain[-1].facts.end_ts or 0
 
     @property

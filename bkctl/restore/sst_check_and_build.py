@@ -43,7 +43,7 @@ class SstValidator:
     """
 
     def __init__(self, jobs: int) -> None:
-        """Start the workers immediately, because forking is safe only before threads exist."""
+        """Start `jobs` worker processes now, because forking is safe only before threads exist."""
         self._checks = WorkerPool(run_check, preload=PRELOAD)
         self._validates = jobs > 0
         self._checks.start_ahead(jobs)
@@ -90,11 +90,11 @@ class SstValidator:
             if isinstance(event, JobLost):
                 raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):
-                unsound: Unsound = event.event
-                name, number = unsound.file.shown_name, unsound.file.number
-                if unsound.error:
-                    raise WorkerDiedError(f"{name}: {unsound.error}")
-                finding = Finding(name, None, unsound.what)
+                failure: Unsound = event.event
+                name, number = failure.file.shown_name, failure.file.number
+                if failure.error:
+                    raise WorkerDiedError(f"{name}: cannot validate this SST file: {failure.error}")
+                finding = Finding(name, None, failure.what)
                 ready[number] = replace(ready[number], path=None, finding=finding)
             else:
                 for file in event.job.files:
@@ -129,12 +129,15 @@ class ValidatingStoreBuilder(SstValidator):
             self._builder.finish()
         except CorruptionError as e:
             name, _, what = str(e).partition(": ")
-            return tuple(_unsound(ready)) or (Finding(name, None, what),)
+            return tuple(_find_corrupt_files(ready)) or (Finding(name, None, what),)
         return ()
 
 
-def _unsound(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
-    """Validate the files after RocksDB has failed, and yield a finding for each corrupt one."""
+def _find_corrupt_files(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
+    """Find the corrupt SST files after RocksDB has failed to ingest them.
+
+    Validate each fetched file, and yield the name and the problem of each corrupt one.
+    """
     for file in ready:
         if file.path is None or not file.path.exists():
             continue
@@ -193,7 +196,10 @@ class Unsound(Struct, frozen=True):
 
 
 def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Validate the SST files of a CheckFiles job in a worker, and report failures to `emit`."""
+    """Validate a batch of fetched SST files (`job.files`) in a worker process.
+
+    `emit` receives a report for each file that is corrupt or cannot be checked.
+    """
 
     def advance(size: int) -> None:
         if cancelled():
@@ -201,8 +207,8 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
 
     with contextlib.suppress(CancelledError):
         for file in job.files:
-            if (unsound := _check(file, advance)) is not None:
-                emit(unsound)
+            if (failure := _check(file, advance)) is not None:
+                emit(failure)
 
 
 def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:

@@ -19,8 +19,9 @@ def load_checked_chain(
 ) -> tuple[LoadedChain, list[Finding]]:
     """Load the metadata of a backup chain, collecting problems instead of raising them.
 
-    Return the backups whose metadata is readable, and the problems found in all backups. Without
-    `verify`, only unreadable metadata is detected.
+    Return the backups whose metadata is readable, and the problems found in all backups. With
+    `verify`, the metadata's consistency and the SST file sizes are checked too; otherwise only
+    unreadable metadata is detected.
     """
     findings: dict[str, list[Finding]] = {}
 

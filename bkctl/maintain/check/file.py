@@ -137,7 +137,10 @@ class PairCheck:
         self.checked_bytes = 0
 
     def run(self) -> list[Finding]:
-        """Check all files and return the findings. Raise StorageError if a file cannot be read."""
+        """Verify the SST files of this key range, and return the problems found.
+
+        Raise StorageError if a file cannot be read.
+        """
         for file in self._files:
             self._check_file(file)
         if self._deep and not self._is_raw and len(self._references) == len(self._files):

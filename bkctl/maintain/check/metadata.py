@@ -34,12 +34,14 @@ _CHUNK = 4 << 20
 class Description(Struct, frozen=True):
     """A backup's metadata, together with the problems found when it was checked.
 
-    `meta` (backupmeta) and `report` (report.json) are None if they cannot be read. Backups taken by
-    br have no report, which is not an error. `stored` has `meta` together with its hash and its
-    index files.
-
-    `statistics` are the table statistics files that br writes. `extra_files` are files in the
-    directory that do not belong to the backup, which is not an error either.
+    - `meta`: the contents of backupmeta, or None if it cannot be read.
+    - `report`: the contents of report.json, or None if it cannot be read. Backups taken by br
+      have no report, which is not an error.
+    - `findings`: the problems found.
+    - `stored`: backupmeta together with its hash and its index files.
+    - `statistics`: the table statistics files that br writes.
+    - `extra_files`: files in the directory that do not belong to the backup, which is not an
+      error either.
     """
 
     meta: BackupMeta | None
@@ -102,7 +104,7 @@ def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) 
 
 
 def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:
-    """Yield a finding for each value in the report that does not match backupmeta."""
+    """Yield a problem for each value in the backup's report.json that contradicts backupmeta."""
     crc = 0
     for file in meta.files:
         crc ^= file.crc64xor
@@ -127,7 +129,11 @@ def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:
 
 
 def _check_ranges(meta: BackupMeta) -> Iterator[Finding]:
-    """Yield findings for files that overlap, or are outside the backup's key or time range."""
+    """Yield a problem for each SST file that backupmeta lists with an invalid range.
+
+    Files of one column family must not overlap, and each must be within the backup's key range and
+    time range.
+    """
     by_family: defaultdict[str, list[BackupFile]] = defaultdict(list)
     for file in meta.files:
         by_family[file.cf].append(file)
@@ -215,7 +221,14 @@ def _check_sizes(files: Iterable[BackupFile], sizes: Mapping[str, int]) -> Itera
         if size is None:
             yield Finding(file.name, None, "is missing")
         elif file.size and size != file.size:
-            yield Finding(file.name, None, f"has {size} bytes, backupmeta says {file.size}")
+            yield Finding(
+                file.name,
+                None,
+                (
+                    f"the file has {size} bytes, backupmeta says {file.size}; it is truncated or "
+                    "was replaced"
+                ),
+            )
 
 
 def _find_extra_files(

@@ -67,15 +67,15 @@ def unmatched_values(
                     ),
                 )
                 return
-            shown = _shown(default_key)
+            key_text = _describe_key(default_key)
             if is_wanted:
                 place = default_name or "the backup"
-                yield file_name, f"the value of {shown} is missing from {place}"
+                yield file_name, f"the value of {key_text} is missing from {place}"
             else:
                 place = write_name or "the backup"
                 yield (
                     file_name,
-                    f"the value of {shown} is not referenced by any write record in {place}",
+                    f"the value of {key_text} is not referenced by any write record in {place}",
                 )
 
 
@@ -89,7 +89,7 @@ class _Gap(Struct, frozen=True):
     up_to: bytes | None
 
     def may_hold(self, default_key: bytes) -> bool:
-        """Return whether any version of the key could be in this range."""
+        """Return whether these corrupt blocks could contain any MVCC version of the key."""
         user_key = default_key[:-TS_SIZE]
         begins = user_key + b"\xff" * TS_SIZE > self.after
         return begins and (self.up_to is None or user_key + bytes(TS_SIZE) <= self.up_to)
@@ -113,7 +113,7 @@ class _KeyStream:
         self.advance()
 
     def advance(self) -> None:
-        """Move to the next key; `head` is None at the end."""
+        """Move `head` to the next readable key of the SST file, or set it to None at the end."""
         if self.head is not None:
             self._gaps = []
         self.head = next(self._keys, None)
@@ -135,7 +135,8 @@ class _KeyStream:
 def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chunk]:
     """Yield the keys of an SST file block by block, skipping corrupt blocks.
 
-    Each item also has the key range of the corrupt blocks just before it, or None.
+    `pick` derives the keys to yield from a block's keys and values. Each item is a pair: those
+    keys, and the key range of the corrupt blocks just before the block (None if there are none).
     """
     last = b""
     gap_start: bytes | None = None
@@ -180,7 +181,7 @@ def _differences(wanted: _KeyStream, present: _KeyStream) -> Iterator[tuple[byte
             present.advance()
 
 
-def _shown(default_key: bytes) -> str:
+def _describe_key(default_key: bytes) -> str:
     try:
         raw_key, start_ts = split_versioned(default_key)
     except CorruptionError:

@@ -8,10 +8,12 @@ from enum import Enum
 class DifferenceCause(str, Enum):
     """The reason why a key differs between a backup chain and the store it is compared with.
 
-    The members from `changed_since` onward do not necessarily mean that a backup is wrong.
+    `CHANGED_SINCE` and the members after it do not necessarily mean that a backup is wrong: the
+    store may have changed after the backup.
 
-    `gone` and `gone_uncommitted` mean that the store has no version of the key. The GC safe point
-    later decides whether such a key counts as deleted after the backup or as a real difference.
+    `GONE` and `GONE_UNCOMMITTED` are provisional, and mean that the store has no version of the
+    key. The GC safe point later decides whether such a key counts as deleted after the backup or as
+    a real difference.
     """
 
     COLLECTED = "collected"
@@ -28,7 +30,7 @@ class DifferenceCause(str, Enum):
 
     @property
     def phrase(self) -> str:
-        """A human-readable explanation of the cause, or "" if there is none."""
+        """A human-readable explanation of why the key differs, or "" if this cause has none."""
         return _PHRASES.get(self, "")
 
 

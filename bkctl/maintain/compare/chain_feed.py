@@ -42,8 +42,10 @@ class ChainFeed(BackupFeed):
     ) -> None:
         """Merge the record streams of several backups into one sorted stream.
 
-        `records` and `long_values` (the default CF values) each have one stream per backup. `shows`
-        returns whether a record is visible to a reader, that is, not deleted or expired.
+        - `records`: one stream of write CF or RawKV records per backup, oldest backup first.
+        - `long_values`: one stream of default CF values per backup.
+        - `suffix`: the length of the timestamp at the end of each key.
+        - `shows`: returns whether a record is visible, that is, not deleted or expired.
         """
         self._layers = [Feed(chunks, suffix) for chunks in records]
         self._long_layers = [Feed(chunks, TS_SIZE) for chunks in long_values]
@@ -65,15 +67,16 @@ class ChainFeed(BackupFeed):
     def take(self, user_key: bytes) -> Chunk:
         """Remove the buffered records up to `user_key`, and return those not deleted or expired."""
         keys, values = super().take(user_key)
-        shown = list(map(self._shows, values))
-        if all(shown):
+        visible = list(map(self._shows, values))
+        if all(visible):
             return keys, values
-        return list(compress(keys, shown)), list(compress(values, shown))
+        return list(compress(keys, visible)), list(compress(values, visible))
 
     def newest(self, user_key: bytes) -> Record | None:
-        """Return a key's newest record, even if it is a delete, or None if no backup has the key.
+        """Return a key's newest record in the backup chain, or None if no backup has the key.
 
-        Call this after `take` has consumed the key, and before `forget` releases it.
+        The record may be a delete. It is cached only from the `take` call that passes the key until
+        the `forget` call for that key, so call this between the two.
         """
         found = self._find(user_key)
         return None if found is None else (found[1], found[2])
@@ -85,13 +88,15 @@ class ChainFeed(BackupFeed):
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
         layers = [
-            self._long_values_of(number, layer, user_key)
+            self._read_default_cf_values(number, layer, user_key)
             for number, layer in enumerate(self._long_layers)
         ]
         for key, value in heapq.merge(*layers, key=itemgetter(0)):
             yield (key,), (value,)
 
-    def _long_values_of(self, number: int, layer: Feed, user_key: bytes) -> Iterator[Record]:
+    def _read_default_cf_values(
+        self, number: int, layer: Feed, user_key: bytes
+    ) -> Iterator[Record]:
         for chunk in layer.take_all(user_key):
             for key, value in zip(*chunk, strict=True):
                 found = self._find(key[:-TS_SIZE])

@@ -86,7 +86,7 @@ class ChainPlan:
     def __init__(self, chain: Chain, families: Sequence[str]) -> None:
         self._chain = chain
         self._sorted_files = [_SortedFiles(backup.meta.files, families) for backup in chain.backups]
-        self._doubts = tuple(_doubts(chain))
+        self._uncertain_commits = tuple(_uncertain_commits(chain))
         largest = max(self._sorted_files, key=lambda of_backup: of_backup.size)
         borders = {border for keys in largest.ranges() for border in (keys.start_key, keys.end_key)}
         for usable in chain.coverage.usable:
@@ -94,10 +94,10 @@ class ChainPlan:
         self._borders = sorted(borders - {b""})
 
     def segments(self, planned: Iterable[KeyRange]) -> Iterator[ComparedRange]:
-        """Yield the key ranges to compare with the store, in key order.
+        """Yield the key ranges in which to compare the backup chain with the store, in key order.
 
-        They cover the `planned` ranges and the ranges of all backup files. Keys for which the
-        backup chain is incomplete are left out.
+        They cover the ranges of all backup files, and the `planned` ranges, which a backup of the
+        store is expected to cover. Keys for which the backup chain is incomplete are left out.
         """
         of_files = (keys for of_backup in self._sorted_files for keys in of_backup.ranges())
         wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.complete_keys
@@ -117,7 +117,7 @@ class ChainPlan:
             for backup, of_backup, usable in zip(
                 chain.backups, self._sorted_files, chain.coverage.usable, strict=True
             )
-            if usable.has(keys) and (files := of_backup.files_of(keys))
+            if usable.has(keys) and (files := of_backup.overlapping_files(keys))
         )
         newest = chain.backups[-1]
         is_in_full = len(chain.backups) > 1 and not chain.coverage.usable[-2].has(keys)
@@ -125,7 +125,7 @@ class ChainPlan:
             layers,
             newest.name,
             0 if is_in_full else newest.meta.start_version,
-            tuple(each for each in self._doubts if each.keys.within(keys)),
+            tuple(each for each in self._uncertain_commits if each.keys.within(keys)),
             chain.is_collected is not False,
             int(time.time()),
         )
@@ -138,7 +138,7 @@ class _SortedFiles:
 
     def __init__(self, files: Iterable[BackupFile], families: Sequence[str]) -> None:
         known = (each if each.cf else replace(each, cf=file_column_family(each)) for each in files)
-        ordered = sorted(known, key=_start_of)
+        ordered = sorted(known, key=_file_start_key)
         self._families = [[each for each in ordered if each.cf == family] for family in families]
         self.size = sum(each.size for family in self._families for each in family)
 
@@ -146,12 +146,12 @@ class _SortedFiles:
         """Return the key range of each file."""
         return (file.keys for family in self._families for file in family)
 
-    def files_of(self, keys: KeyRange) -> tuple[BackupFile, ...]:
+    def overlapping_files(self, keys: KeyRange) -> tuple[BackupFile, ...]:
         """Return the files that overlap `keys`. The files of one column family are disjoint."""
         found: list[BackupFile] = []
         for family in self._families:
-            first = max(0, bisect_right(family, keys.start_key, key=_start_of) - 1)
-            last = bisect_left(family, keys.end_key, key=_start_of) if keys.end_key else None
+            first = max(0, bisect_right(family, keys.start_key, key=_file_start_key) - 1)
+            last = bisect_left(family, keys.end_key, key=_file_start_key) if keys.end_key else None
             found += (
                 file
                 for file in family[first:last]
@@ -160,11 +160,11 @@ class _SortedFiles:
         return tuple(found)
 
 
-def _start_of(file: BackupFile) -> bytes:
+def _file_start_key(file: BackupFile) -> bytes:
     return file.start_key
 
 
-def _doubts(chain: Chain) -> Iterator[UncertainCommits]:
+def _uncertain_commits(chain: Chain) -> Iterator[UncertainCommits]:
     """Yield the key ranges in which a backup of the chain may have missing or extra commits.
 
     These are the Regions that were backed up without a Raft quorum, or with uncommitted Raft log

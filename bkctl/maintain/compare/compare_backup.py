@@ -47,8 +47,11 @@ if TYPE_CHECKING:
 class Comparison(Struct, frozen=True):
     """The result of comparing one key range of a backup with a store.
 
-    `total` counts the keys that differ, and `first` has the first few of them. `findings` describe
-    backup files that cannot be read. For a backup chain, differences are counted only in `causes`.
+    - `total`: the number of keys that differ.
+    - `first`: the first few of those keys, as examples.
+    - `findings`: the backup files that cannot be read, each with the reason.
+    - `causes`: if a backup chain was compared, the differing keys grouped by cause. `total`
+      and `first` are then not used.
     """
 
     total: int
@@ -127,7 +130,10 @@ def differing_keys(
     snapshot: SnapshotSpec,
     advance: Advance,
 ) -> Found:
-    """Iterate over (user key, difference) for the keys where store and backup differ, in order."""
+    """Compare a backup with a store in one key range, and iterate over the keys that differ.
+
+    Each item is (user key, description of the difference), in key order.
+    """
     lower, upper = data_bounds(segment, snapshot)
     if not snapshot.is_raw:
         store = StoreFeed(database, lower, upper, snapshot)
@@ -153,7 +159,7 @@ class _TxnComparison:
         self._advance = advance
 
     def run(self) -> Found:
-        """Yield the user keys that differ, in order."""
+        """Yield (user key, description) for each key that differs between store and backup."""
         while (bound := common_bound((self._store, self._backup))) is not None:
             yield from self._compare_up_to(bound)
             self._backup.forget(bound)

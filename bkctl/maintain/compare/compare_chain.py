@@ -89,7 +89,10 @@ def _visibility_test(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
 
 
 class _Layers:
-    """Reads a data key range from each backup of a chain, opening files only when needed."""
+    """Reads the records in one key range from each backup of a chain.
+
+    The range is given as RocksDB data keys. SST files are opened only when they are needed.
+    """
 
     def __init__(
         self,
@@ -148,7 +151,11 @@ class CauseFinder:
     def cause_of(
         self, user_key: bytes, found: KeyDifference, record: Record | None
     ) -> DifferenceCause:
-        """Return the cause of a difference; `record` is the key's newest record in the chain."""
+        """Determine why a key differs between the backup chain and the store.
+
+        `found` describes the difference. `record` is the key's newest record in the chain, or None
+        if the chain does not have the key.
+        """
         if found.what == NOT_IN_STORE and self._has_expired(record):
             return DifferenceCause.EXPIRED_SINCE
         if self._snapshot.has_plain_keys:
@@ -213,7 +220,10 @@ _NOTHING = ByteStrings.of([]), ByteStrings.of([])
 
 
 class Histories:
-    """Reads all MVCC versions of keys from one column family, up to the data key `upper`."""
+    """Looks up all MVCC versions of individual keys in one column family of a store.
+
+    Keys must be looked up in ascending order, and be below the RocksDB data key `upper`.
+    """
 
     def __init__(self, database: Database, family: str, upper: bytes) -> None:
         self._database, self._family, self._upper = database, family, upper
@@ -258,9 +268,9 @@ class Histories:
         self._take()
 
     def _take(self) -> bool:
-        """Buffer the next batch of records, and return False if there are no more.
+        """Read the next batch of the store's records into the buffer.
 
-        In that case the last batch stays in the buffer.
+        Return False if the scan has ended; the previous batch then stays in the buffer.
         """
         if self._scan is None or self._has_ended:
             return False

@@ -42,14 +42,13 @@ _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 class Against(Struct, frozen=True):
     """The options of `verify --against`: which stores to compare a backup with, and how.
 
-    `source` and `others` are stores of the same cluster. `safe_point` returns the GC safe point, if
-    it is known.
-
-    If `load_regions` is set, all key ranges that a backup of the store would cover are compared.
-    Otherwise only the ranges of the backup's files are compared.
-
-    If `chooses` is set or there are several stores, each Region is compared with the replica that a
-    backup would read. `allow_minority` accepts Regions without a Raft quorum.
+    - `source`, `others`: the first store, and further stores of the same cluster.
+    - `load_regions`: loads the Region map. If it is set, all key ranges that a backup of the
+      store would cover are compared; otherwise only those of the backup's files.
+    - `chooses`: compare each Region with the replica that a backup would read. This is always
+      done if there are several stores.
+    - `allow_minority`: accept Regions without a Raft quorum.
+    - `safe_point`: returns the GC safe point, or None if it is unknown.
     """
 
     source: SourceOptions
@@ -61,9 +60,12 @@ class Against(Struct, frozen=True):
 
 
 class Comparable(Struct, frozen=True):
-    """A key range of a backup, and the index (`number`) of the store to compare it with.
+    """A key range of a backup, and the store to compare it with.
 
-    If no store has a usable replica, `trouble` says why.
+    - `segment`: the key range and its backup files.
+    - `number`: the index of the store in the list of opened stores.
+    - `snapshot`: the time range and format of the store data to read.
+    - `trouble`: why no store has a usable replica of the range; empty if one has.
     """
 
     segment: ComparedRange
@@ -136,15 +138,19 @@ def plan_comparison(
             if stores.regions is None:
                 yield Comparable(segment, 0, own)
                 continue
-            for part, number, trouble in place_segment(segment, stores.regions, plain):
-                yield Comparable(part, number, own, trouble)
+            for part, number, problem in place_segment(segment, stores.regions, plain):
+                yield Comparable(part, number, own, problem)
 
 
 def _chain_segments(
     chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
 ) -> _Parts:
-    """Yield the key ranges of the entire chain, each with the snapshot to compare it with."""
-    decided = sorted(chain.decided_locks, key=_key_of)
+    """Yield the key ranges in which to compare an entire backup chain with a store.
+
+    Each range comes with a copy of `snapshot` that selects all of the store's data in that range up
+    to the chain's end, rather than only the newest backup's time range.
+    """
+    decided = sorted(chain.decided_locks, key=_lock_key)
     for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
         yield segment, replace(snapshot, start_ts=0, decided=_decided_in(segment, decided))
 
@@ -152,11 +158,15 @@ def _chain_segments(
 def _single_backup_segments(
     segments: Iterable[ComparedRange], snapshot: SnapshotSpec, report: Report | None
 ) -> _Parts:
-    """Yield the key ranges and snapshots for comparing a backup without its base backups."""
+    """Prepare key ranges for comparing a backup with a store, without its base backups.
+
+    Yield each range with a copy of `snapshot` that has the start timestamp and the resolved
+    transaction locks that the backup used for that range.
+    """
     covered = sorted((report and report.covered) or (), key=_first_key)
-    decided = sorted((report and report.decided_locks) or (), key=_key_of)
+    decided = sorted((report and report.decided_locks) or (), key=_lock_key)
     for segment in segments:
-        start_ts = _start_of(segment, snapshot.start_ts, covered)
+        start_ts = _range_start_ts(segment, snapshot.start_ts, covered)
         if start_ts and snapshot.has_plain_keys:
             continue  # without timestamps, unchanged data in the base cannot be identified
         yield segment, replace(snapshot, start_ts=start_ts, decided=_decided_in(segment, decided))
@@ -178,21 +188,21 @@ def _outside_chain(
 def place_segment(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[ComparedRange, int, str]]:
-    """Split a key range by the store that it must be compared with.
+    """Split a key range according to which store each Region must be compared with.
 
-    Each Region is compared with the store that has its selected replica. Yield (subrange, store
-    index, problem) in key order, joining adjacent subranges of the same store. The problem is empty
-    unless no store has a usable replica.
+    That is the store with the Region's selected replica, as recorded in `chosen`. Yield (subrange,
+    store index, problem) in key order, joining adjacent subranges of the same store. The problem is
+    a message if no store has a usable replica, and empty otherwise.
     """
     waiting: tuple[ComparedRange, int, str] | None = None
-    for (start_key, end_key), number, trouble in _split_by_region(segment, chosen, is_raw):
+    for (start_key, end_key), number, problem in _split_by_region(segment, chosen, is_raw):
         part = replace(segment, start_key=start_key, end_key=end_key)
-        if waiting is not None and waiting[1:] == (number, trouble):
-            waiting = replace(waiting[0], end_key=end_key), number, trouble
+        if waiting is not None and waiting[1:] == (number, problem):
+            waiting = replace(waiting[0], end_key=end_key), number, problem
             continue
         if waiting is not None:
             yield waiting
-        waiting = part, number, trouble
+        waiting = part, number, problem
     if waiting is not None:
         yield waiting
 
@@ -200,7 +210,11 @@ def place_segment(
 def _split_by_region(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[_Keys, int, str]]:
-    """Yield (keys, store index, problem) for the key range, split at Region boundaries."""
+    """Split a key range at Region boundaries, and find the store to compare each Region with.
+
+    Yield ((start key, end key), store index, problem). The problem is a message if no store has a
+    usable replica, and empty otherwise.
+    """
     at = segment.start_key
     start, end = (
         key if is_raw or not key else encode(key) for key in (segment.start_key, segment.end_key)
@@ -212,8 +226,8 @@ def _split_by_region(
         is_last = is_before_end(end, region.end_key) if end else not region.end_key
         range_end = segment.end_key if is_last else to_raw_key(region.end_key, is_raw)
         refusal = chosen.refused.get(region.id)
-        trouble = "" if refusal is None else f"region {region.id}: {refusal.message}"
-        yield (first, range_end), chosen.numbers.get(region.id, 0), trouble
+        problem = "" if refusal is None else f"region {region.id}: {refusal.message}"
+        yield (first, range_end), chosen.numbers.get(region.id, 0), problem
         if is_last or range_end == segment.end_key:
             return
         at = range_end
@@ -284,7 +298,7 @@ def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
     ]
 
 
-def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
+def _range_start_ts(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
     """Return the timestamp after which a backup has the changes of a key range.
 
     Return 0 if the range was backed up in full.
@@ -300,12 +314,12 @@ def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKe
 
 
 def _decided_in(segment: ComparedRange, decided: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
-    first = bisect_left(decided, segment.start_key, key=_key_of)
+    first = bisect_left(decided, segment.start_key, key=_lock_key)
     end = segment.end_key
-    return tuple(decided[first : bisect_left(decided, end, key=_key_of) if end else None])
+    return tuple(decided[first : bisect_left(decided, end, key=_lock_key) if end else None])
 
 
-def _key_of(lock: DecidedLock) -> bytes:
+def _lock_key(lock: DecidedLock) -> bytes:
     return lock.key
 
 

@@ -19,7 +19,11 @@ SHOWN_DIFFERENCES = 10
 
 
 class KeyDifference(Struct, frozen=True):
-    """A raw user key that differs between backup and store; `cause` is set only for chains."""
+    """A raw user key that differs between a backup and a store.
+
+    `what` describes the difference. `cause` is its reason, which is determined only when an entire
+    backup chain is compared.
+    """
 
     raw_key: bytes
     what: str
@@ -43,7 +47,7 @@ class DifferenceCounter:
         self._found: dict[DifferenceCause, tuple[int, list[KeyDifference]]] = {}
 
     def add(self, found: KeyDifference) -> None:
-        """Count a difference; differences must be added in key order."""
+        """Count a key that differs between backup and store; keys must be added in order."""
         cause = found.cause or DifferenceCause.UNKNOWN
         total, first = self._found.get(cause, (0, []))
         if len(first) < SHOWN_DIFFERENCES:
@@ -58,8 +62,10 @@ class DifferenceCounter:
 class Since(Struct, frozen=True):
     """Counts of keys that cannot be compared, because the store changed them after the backup.
 
-    `changed` keys have only a newer version. `gone` keys are absent, and it is unknown whether they
-    were deleted before or after the backup. `expired` keys are RawKV keys whose TTL has ended.
+    - `changed`: keys of which the store has only a newer version.
+    - `gone`: keys that the store no longer has; it is unknown whether they were deleted
+      before or after the backup.
+    - `expired`: RawKV keys whose TTL has ended.
     """
 
     changed: int = 0
@@ -71,11 +77,14 @@ class Since(Struct, frozen=True):
 
 
 class Differences(Struct, frozen=True):
-    """The number of keys that differ between a backup and a store, and the first few of them.
+    """A summary of the keys that differ between a backup and a store.
 
-    `causes` counts them by cause if a chain was compared, and is None otherwise. `since` counts
-    keys that can no longer be compared, which are not differences. `alone` says why an incremental
-    backup was compared without its base backups.
+    - `total`: the number of differing keys.
+    - `first`: the first few of those keys, as examples.
+    - `causes`: the number per cause if a backup chain was compared, and None otherwise.
+    - `since`: counts of keys that the store changed after the backup. They can no longer be
+      compared, and are not differences.
+    - `alone`: why an incremental backup was compared without its base backups.
     """
 
     total: int
@@ -103,7 +112,10 @@ class Differences(Struct, frozen=True):
 
 
 def add_up(alone: Iterable[Count]) -> Differences:
-    """Sum the differences of key ranges that were compared without a backup chain."""
+    """Sum the per-range counts of keys that differ between a single backup and a store.
+
+    The first few keys are kept as examples.
+    """
     total, first = 0, list[KeyDifference]()
     for count in alone:
         total += count.total
@@ -135,10 +147,10 @@ def add_up_chain(
     causes = {
         cause: totals[cause] for cause in DifferenceCause if totals[cause] and cause not in SINCE
     }
-    first.sort(key=_key_of)
+    first.sort(key=_difference_key)
     since = Since(*(totals[cause] for cause in SINCE))
     return Differences(sum(causes.values()), tuple(first[:SHOWN_DIFFERENCES]), causes, since)
 
 
-def _key_of(difference: KeyDifference) -> bytes:
+def _difference_key(difference: KeyDifference) -> bytes:
     return difference.raw_key

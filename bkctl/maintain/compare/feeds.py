@@ -93,7 +93,7 @@ class BackupFeed(Feed):
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
         """Iterate over the backup's default CF values for the keys up to `user_key`.
 
-        Call this after `take` has returned the write records of these keys.
+        The write CF records of these keys must already have been consumed with `take`.
         """
         return self._long_values.take_all(user_key)
 
@@ -125,7 +125,7 @@ class StoreFeed(Feed):
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
         """Yield the store's default CF values for the keys up to `user_key`.
 
-        Call this after `take` has returned the write records of these keys.
+        The write CF records of these keys must already have been consumed with `take`.
         """
         count = bisect_right(self._default_keys, user_key + b"\xff" * TS_SIZE)
         wanted, self._default_keys = self._default_keys[:count], self._default_keys[count:]

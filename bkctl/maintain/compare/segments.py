@@ -18,7 +18,10 @@ _KeyBounds = tuple[bytes, bytes]
 
 
 class Layer(Struct, frozen=True):
-    """One backup's files for a key range; files of the same column family do not overlap."""
+    """The SST files that one backup of a chain has for a key range.
+
+    `backup` is the backup's name. Files of the same column family do not overlap.
+    """
 
     backup: str
     files: tuple[BackupFile, ...]
@@ -38,7 +41,11 @@ class UncertainCommits(Struct, frozen=True):
     end_ts: int
 
     def is_of(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
-        """Return whether `cause` may explain a difference in this key at this commit timestamp."""
+        """Return whether this commit is among the possibly missing or extra commits of a backup.
+
+        It is if the key and `commit_ts` are within this object's key and time ranges, and `cause`
+        is the reason for the uncertainty.
+        """
         return (
             cause is self.cause
             and self.start_ts < commit_ts <= self.end_ts
@@ -49,12 +56,14 @@ class UncertainCommits(Struct, frozen=True):
 class ChainPart(Struct, frozen=True):
     """The files of a backup chain that cover one key range, for comparison with a store.
 
-    `layers` has the files of each relevant backup, oldest first. The other fields help to explain
-    why a key differs.
+    All fields but `layers` serve to explain why a key differs.
 
-    The `newest` backup has the commits after the timestamp `since`. `may_be_collected` says whether
-    the GC safe point may be after the chain's end. `seen_at` is when the store was read, in Unix
-    seconds.
+    - `layers`: the files of each relevant backup, oldest first.
+    - `newest`: the name of the newest backup.
+    - `since`: the timestamp after which the newest backup has the commits of this range.
+    - `doubts`: key and time ranges in which a backup may have missing or extra commits.
+    - `may_be_collected`: whether the GC safe point may be after the chain's end.
+    - `seen_at`: when the store was read, in Unix seconds.
     """
 
     layers: tuple[Layer, ...]
@@ -66,9 +75,10 @@ class ChainPart(Struct, frozen=True):
 
 
 class ComparedRange(Struct, frozen=True):
-    """Raw user keys `[start_key, end_key)` to compare, and the backup files that cover them.
+    """A range of raw user keys to compare with a store, and the backup files that cover it.
 
-    With `chain`, the base backups are compared too, and `files` includes their files.
+    The range is `[start_key, end_key)`. If `chain` is set, the backup is compared together with its
+    base backups, and `files` includes their files.
     """
 
     start_key: bytes
@@ -80,9 +90,10 @@ class ComparedRange(Struct, frozen=True):
 class SnapshotSpec(Struct, frozen=True):
     """Specifies which data of a store is compared with a backup.
 
-    The timestamps are the backup's time range. For RawKV data, `family` is the column family and
-    `api_version` determines the encoding. `decided` are the transaction locks that the backup
-    resolved; the comparison assumes the same outcomes.
+    - `start_ts`, `end_ts`: the backup's time range.
+    - `family`, `api_version`: for RawKV data, the column family and the encoding.
+    - `decided`: the transaction locks that the backup resolved; the comparison assumes the
+      same outcomes.
     """
 
     start_ts: int
@@ -106,10 +117,12 @@ class SnapshotSpec(Struct, frozen=True):
 def split_into_segments(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
-    """Split the `planned` ranges and the backup files' ranges at all of their boundaries.
+    """Return the key ranges in which to compare a backup with a store, in key order.
 
-    The resulting ranges of raw user keys are in key order, and omit keys that are neither planned
-    nor in a file. Each range has at most one file per column family.
+    `planned` are the ranges of raw user keys that the backup is expected to cover. They and the
+    ranges of the backup's `files` are split at all of their boundaries, so that each resulting
+    range has at most one file per column family. Keys that are neither planned nor in a file are
+    omitted.
     """
     covered = (file.keys for file in files if file.cf in families)
     spans = [*planned, *((keys.start_key, keys.end_key) for keys in covered)]

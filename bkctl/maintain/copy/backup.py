@@ -44,8 +44,9 @@ class WantedFile(Struct, frozen=True):
 class CopyContext(Struct, frozen=True):
     """The temporary directory and the callbacks that are used while backups are copied.
 
-    `take` is called before each read to apply the rate limit. `report_bytes` receives the size of
-    each finished file. `is_cancelled` returns whether to stop.
+    - `take`: called with the byte count before each read, to apply the rate limit.
+    - `report_bytes`: receives the size of each finished file.
+    - `is_cancelled`: returns whether to stop copying.
     """
 
     folder: Path
@@ -62,34 +63,40 @@ class BackupCopy:
     """
 
     def __init__(
-        self, own: BackupDir, theirs: BackupDir, target: Storage, means: CopyContext
+        self, own: BackupDir, theirs: BackupDir, target: Storage, context: CopyContext
     ) -> None:
-        self._source_dir, self._target_dir, self._target, self._means = own, theirs, target, means
-        self._staging = means.folder
+        self._source_dir, self._target_dir, self._target, self._context = (
+            own,
+            theirs,
+            target,
+            context,
+        )
+        self._staging = context.folder
         self._sizes: dict[str, int] = {}
         self._findings: list[Finding] = []
         self._counting = threading.Lock()
         self.kept = 0
 
     def run(self, check: Callable[[], None]) -> tuple[Finding, ...]:
-        """Copy the backup's files and finalize the copy. Return the problems found in the backup.
+        """Copy the backup's files, and write backupmeta last, which makes the copy usable.
 
-        The copy is not finalized if there are any problems. `check` is called just before
-        finalizing, and raises if the run may not continue.
+        Return the problems found in the source backup; if there are any, backupmeta is not written.
+        `check` is called just before it is written, and raises if the copy must not continue, for
+        example because the repository lock was lost.
 
-        Raise UsageError if the target directory belongs to another run. StorageError and
-        CancelledError propagate.
+        Raise UsageError if the target directory belongs to a different backup or copy. StorageError
+        and CancelledError propagate.
         """
         description = check_metadata(self._source_dir, schemas=True)
         stored = description.stored
-        findings = tuple(_relevant(description))
+        findings = tuple(_blocking_findings(description))
         if findings or stored is None:
             return findings
         claim = self._source_dir.read_claim()
         self._claim_or_resume(claim, stored.sha256)
         self._sizes = {info.name: info.size for info in self._target_dir.list_files()}
-        self._staging = self._target.staging_dir(self._target_dir.name) or self._means.folder
-        map_concurrently(self._copy_if_needed, enumerate(_files_of(description)))
+        self._staging = self._target.staging_dir(self._target_dir.name) or self._context.folder
+        map_concurrently(self._copy_if_needed, enumerate(_files_to_copy(description)))
         if self._findings:
             return tuple(self._findings)
         self._copy_report_and_tags()
@@ -113,7 +120,9 @@ class BackupCopy:
             settings = {"settings": {_SETTING: sha256.hex()}}
             info = this_process("copy", time.time()).identity() | settings
             self._target_dir.claim(json.dumps(info).encode())
-        elif _copied(found) != sha256.hex() and not (found == claim and _identifies_run(claim)):
+        elif _source_hash(found) != sha256.hex() and not (
+            found == claim and _identifies_run(claim)
+        ):
             raise UsageError(
                 f"cannot copy the backup: {self._target_dir.where} is unfinished, and is not a "
                 f"copy of the source backup; remove it with bkctl delete {self._target_dir.name}, "
@@ -130,7 +139,7 @@ class BackupCopy:
         elif what := self.copy_file(file, self._staging / f"{number:08d}"):
             self._findings.append(Finding(file.name, None, what))
             return
-        self._means.report_bytes(file.size)
+        self._context.report_bytes(file.size)
 
     def _copy_report_and_tags(self) -> None:
         """Copy report.json and tags.json, or remove them from the target if the source has none."""
@@ -162,18 +171,20 @@ class BackupCopy:
             with self._source_dir.open_file(file.name) as reader:
                 digest, size = hashlib.sha256(), reader.size
                 with open(path, "wb", opener=_private) as local:
-                    for data in self._read_chunks(reader, digest, self._means.take):
+                    for data in self._read_chunks(reader, digest, self._context.take):
                         local.write(data)
         except NotFoundError:
             return "is missing"
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written "
-                f"({os_error_reason(e)}){write_error_advice(e)}, or "
-                "specify a different --work-dir"
+                f"{e.filename or path}: the temporary copy of a backup file cannot be written "
+                f"({os_error_reason(e)}){write_error_advice(e)}, or specify a different --work-dir"
             ) from None
         if file.size and size != file.size:
-            return f"has {size} bytes, backupmeta says {file.size}"
+            return (
+                f"the file has {size} bytes, backupmeta says {file.size}; it is truncated or "
+                "was replaced"
+            )
         if file.sha256 and digest.digest() != file.sha256:
             return "the file's SHA-256 does not match backupmeta"
         self._target.save_file(self._target_dir.object_name(file.name), path)
@@ -183,7 +194,7 @@ class BackupCopy:
         self, reader: RandomReader, digest: Any, take: Callable[[int], None] = lambda nbytes: None
     ) -> Iterator[bytes]:
         for offset in range(0, reader.size, _CHUNK):
-            if self._means.is_cancelled():
+            if self._context.is_cancelled():
                 raise CancelledError(
                     0, "the files copied so far are kept; run the copy again to resume"
                 )
@@ -193,7 +204,7 @@ class BackupCopy:
             yield data
 
 
-def _relevant(description: Description) -> Iterator[Finding]:
+def _blocking_findings(description: Description) -> Iterator[Finding]:
     """Yield the problems in a backup's metadata check that affect files to be copied."""
     meta, stored = description.meta, description.stored
     if meta is None or stored is None:
@@ -204,7 +215,7 @@ def _relevant(description: Description) -> Iterator[Finding]:
     yield from (finding for finding in description.findings if finding.file in own)
 
 
-def _files_of(description: Description) -> Iterator[WantedFile]:
+def _files_to_copy(description: Description) -> Iterator[WantedFile]:
     """Yield every file that backupmeta refers to: data, statistics and index files."""
     meta, stored = description.meta, description.stored
     assert meta is not None
@@ -220,15 +231,18 @@ def _files_of(description: Description) -> Iterator[WantedFile]:
     yield from (WantedFile(name, 0, hashes.get(name, b"")) for name in stored.index_names)
 
 
-def _copied(claim: bytes) -> object:
-    """Return the backupmeta hash that a copy recorded in backup.lock, or None."""
+def _source_hash(claim: bytes) -> object:
+    """Return which backup an unfinished copy was made from, as the hash of its backupmeta.
+
+    `claim` is the content of the copy's backup.lock file. Return None if it records no such hash.
+    """
     return settings_in(claim).get(_SETTING)
 
 
 def _identifies_run(claim: bytes | None) -> TypeGuard[bytes]:
-    """Return whether the contents of a backup.lock file are unique to the run that wrote it.
+    """Return whether `claim`, the content of a backup.lock file, is unique to one backup.
 
-    Those written by br are not, because br writes the same text for all backups.
+    The files written by br are not unique, because br writes the same text for all backups.
     """
     return claim is not None and parse_claim(claim) != Claim()
 

@@ -45,10 +45,12 @@ class CopyState(str, Enum):
 
 
 class Copied(Struct, frozen=True):
-    """The result of copying one backup, with its number of files and its size in bytes.
+    """The result of copying one backup to another repository.
 
-    `kept` counts files that an earlier run had copied. `findings` describe corruption of the
-    backup, and `why` is any other reason why it was not copied.
+    - `files`, `size`: the backup's number of files, and its size in bytes.
+    - `kept`: the number of files that an earlier, interrupted copy had transferred.
+    - `findings`: corruption found in the backup.
+    - `why`: any other reason why the backup was not copied.
     """
 
     name: str
@@ -69,7 +71,7 @@ class Copied(Struct, frozen=True):
 
 
 class CopyResult(Struct, frozen=True):
-    """The results for all backups, in the order in which they were copied."""
+    """The outcome of `bkctl copy`: one entry per backup, in the order of copying."""
 
     backups: tuple[Copied, ...]
     seconds: float
@@ -77,7 +79,7 @@ class CopyResult(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether no backup was corrupt or skipped."""
+        """Whether the copy fully succeeded: no backup was corrupt or had to be skipped."""
         return all(backup.is_there for backup in self.backups)
 
 
@@ -145,15 +147,15 @@ class _Copier:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
             take = bucket.take if bucket else lambda nbytes: None
-            means = CopyContext(folder, take, count.add, is_cancelled)
+            context = CopyContext(folder, take, count.add, is_cancelled)
             for backup in plan.backups:
                 done[backup.name] = _existing_result(plan, backup) or self._copy(
-                    backup, means, done
+                    backup, context, done
                 )
         return list(done.values())
 
     def _copy(
-        self, backup: BackupSummary, means: CopyContext, done: Mapping[str, Copied]
+        self, backup: BackupSummary, context: CopyContext, done: Mapping[str, Copied]
     ) -> Copied:
         base = done.get(self._bases.get(backup.name, ""))
         if base is not None and not base.is_there:
@@ -161,11 +163,11 @@ class _Copier:
             return _make_result(backup, CopyState.LEFT_OUT, why=why)
         own, theirs = open_backup(self._source, backup.name), BackupDir(self._target, backup.name)
         if backup.state is BackupState.LOG:
-            log = LogCopy(self._source, own, self._target, theirs, means)
+            log = LogCopy(self._source, own, self._target, theirs, context)
             findings = log.run(self._lock.check)
             state = CopyState.DAMAGED if findings else CopyState.COPIED
             return Copied(backup.name, state, log.files, log.size, log.kept, findings)
-        each = BackupCopy(own, theirs, self._target, means)
+        each = BackupCopy(own, theirs, self._target, context)
         try:
             findings = each.run(self._lock.check)
             is_gone = bool(findings) and not own.is_complete()

@@ -29,13 +29,18 @@ class LogCopy:
     def __init__(
         self,
         source: Storage,
-        own: BackupDir,
+        source_dir: BackupDir,
         target: Storage,
-        theirs: BackupDir,
-        means: CopyContext,
+        target_dir: BackupDir,
+        context: CopyContext,
     ) -> None:
-        self._source, self._own, self._target, self._theirs = source, own, target, theirs
-        self._means = means
+        self._source, self._source_dir, self._target, self._target_dir = (
+            source,
+            source_dir,
+            target,
+            target_dir,
+        )
+        self._context = context
         self.files = self.size = self.kept = 0
 
     def run(self, check_lock: Callable[[], None]) -> tuple[Finding, ...]:
@@ -44,21 +49,26 @@ class LogCopy:
         Raise UsageError if the target directory has unrelated files. Raise StorageError if a
         storage fails, and CancelledError if the copy is cancelled.
         """
-        checkpoints = self._read_small(*list_log_files(self._source, self._own, CHECKPOINT_FOLDER))
-        metadata = list_log_files(self._source, self._own, METADATA_FOLDER)
+        checkpoints = self._read_small(
+            *list_log_files(self._source, self._source_dir, CHECKPOINT_FOLDER)
+        )
+        metadata = list_log_files(self._source, self._source_dir, METADATA_FOLDER)
         data = {
             name: size
-            for name, size in list_log_files(self._source, self._own, LOG_DATA_FOLDER).items()
+            for name, size in list_log_files(
+                self._source, self._source_dir, LOG_DATA_FOLDER
+            ).items()
             if not name.startswith((f"{METADATA_FOLDER}/", f"{CHECKPOINT_FOLDER}/"))
         }
         self.files, self.size = len(data) + len(metadata), sum((data | metadata).values())
-        if not self._theirs.is_complete() and self._theirs.list_files():
+        if not self._target_dir.is_complete() and self._target_dir.list_files():
             raise UsageError(
-                f"cannot copy the log backup: {self._theirs.where} has other files. Move them "
-                "away, or copy to another repository"
+                f"cannot copy the log backup: {self._target_dir.where} has other files, which do "
+                "not belong to an earlier copy of it. Move them away, or copy to another "
+                "repository"
             )
         self._write(self._read_small(META_NAME, LOCK_NAME, TAGS_NAME))
-        present = list_log_files(self._target, self._theirs, LOG_DATA_FOLDER)
+        present = list_log_files(self._target, self._target_dir, LOG_DATA_FOLDER)
         if findings := self._copy(data, present) or self._copy(metadata, present):
             return findings
         check_lock()
@@ -69,8 +79,8 @@ class LogCopy:
     def _copy(self, sizes: dict[str, int], present: dict[str, int]) -> tuple[Finding, ...]:
         new = [WantedFile(name, size) for name, size in sizes.items() if present.get(name) != size]
         self.kept += len(sizes) - len(new)
-        copier = BackupCopy(self._own, self._theirs, self._target, self._means)
-        staging = self._target.staging_dir(self._theirs.name) or self._means.folder
+        copier = BackupCopy(self._source_dir, self._target_dir, self._target, self._context)
+        staging = self._target.staging_dir(self._target_dir.name) or self._context.folder
 
         def copy_one(numbered: tuple[int, WantedFile]) -> Finding | None:
             number, file = numbered
@@ -83,11 +93,11 @@ class LogCopy:
                         "file during the copy"
                     ),
                 )
-            self._means.report_bytes(file.size)
+            self._context.report_bytes(file.size)
             return None
 
         findings = tuple(filter(None, map_concurrently(copy_one, enumerate(new))))
-        self._target.discard_staging(self._theirs.name)
+        self._target.discard_staging(self._target_dir.name)
         return findings
 
     def _read_small(self, *names: str) -> dict[str, bytes]:
@@ -95,11 +105,11 @@ class LogCopy:
         found = {}
         for name in names:
             try:
-                found[name] = self._source.read(self._own.object_name(name), _MAX_SMALL_FILE)
+                found[name] = self._source.read(self._source_dir.object_name(name), _MAX_SMALL_FILE)
             except NotFoundError:
                 continue
         return found
 
     def _write(self, files: dict[str, bytes]) -> None:
         for name, content in files.items():
-            self._target.write(self._theirs.object_name(name), content)
+            self._target.write(self._target_dir.object_name(name), content)

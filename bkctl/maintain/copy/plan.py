@@ -24,12 +24,12 @@ _CHUNK = 1 << 20
 class CopyRequest(Struct, frozen=True):
     """The options of `bkctl copy`, which copies backups from one repository to another.
 
-    The backups in `names` are copied together with their base backups. By default, all backups are
-    copied. `store_id` limits that default, and the name `latest`, to the backups of one store.
-
-    `rate_limit` is in bytes per second read from `source`. `wait_lock` is the number of seconds to
-    wait for the target's repository lock. Temporary files are created in `work_dir`, or next to
-    their destination.
+    - `names`: the backups to copy, together with their base backups; by default, all.
+    - `store_id`: limits that default, and the name `latest`, to the backups of one store.
+    - `rate_limit`: the maximum bytes per second read from `source`.
+    - `wait_lock`: the number of seconds to wait for the target's repository lock.
+    - `work_dir`: the directory for temporary files that are not created next to their
+      destination.
     """
 
     source: StorageSpec
@@ -53,11 +53,14 @@ class CopyRequest(Struct, frozen=True):
 
 
 class CopyPlan(Struct, frozen=True):
-    """The backups to copy, in order; `present` names those that the target already has.
+    """The backups that `bkctl copy` will copy to the target repository.
 
-    `bases` pairs each incremental backup's name with that of its base. `left_out` lists backups
-    that cannot be copied, with the reason. `damaged` describes corrupt copies in the target, which
-    the user must remove.
+    - `backups`: the selected backups, in the order of copying.
+    - `present`: the names of those that the target already has.
+    - `bases`: pairs of an incremental backup's name and the name of its base backup.
+    - `left_out`: (name, reason) for each backup that cannot be copied.
+    - `damaged`: a message, by backup name, for each corrupt copy in the target, which the
+      user must remove.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -75,10 +78,10 @@ class CopyPlan(Struct, frozen=True):
 
 
 def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> CopyPlan:
-    """Return the plan for a copy, without reading any data file.
+    """Select the backups to copy from `source`, and find those that `target` already has.
 
-    Raise UsageError if a backup is missing or unfinished, or if the target has a different backup
-    of the same name. Raise StorageError if a repository fails.
+    No data file is read. Raise UsageError if a backup is missing or unfinished, or if the target
+    has a different backup of the same name. Raise StorageError if a repository fails.
     """
     if target.stat(META_NAME) is not None:
         raise UsageError(
@@ -91,24 +94,24 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         chosen = tuple(_named(catalog, request))
     else:
         chosen, left_out = _all(catalog, request)
-    is_there = map_concurrently(lambda backup: _is_in_target(source, target, backup.name), chosen)
+    in_target = map_concurrently(lambda backup: _is_in_target(source, target, backup.name), chosen)
     # A log backup grows, so its copy is never finished.
     present = [
         backup
-        for backup, there in zip(chosen, is_there, strict=True)
-        if there and backup.state is not BackupState.LOG
+        for backup, exists in zip(chosen, in_target, strict=True)
+        if exists and backup.state is not BackupState.LOG
     ]
-    lacking = find_backups_with_missing_files(target, present)
+    incomplete = find_backups_with_missing_files(target, present)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(
         chosen,
-        frozenset(each.name for each in present) - lacking.keys(),
+        frozenset(each.name for each in present) - incomplete.keys(),
         known,
         left_out,
         {
             name: f"the copy in the target is corrupt: {each.remark}"
-            for name, each in lacking.items()
+            for name, each in incomplete.items()
         },
         _latest_warnings(catalog, request),
     )

@@ -52,9 +52,11 @@ _QUEUED_PER_JOB = 2
 class PlannedFile(Struct, frozen=True):
     """A backup file, or a key range of it, that a restore or merge must fetch.
 
-    `object_name` is the file's name in the storage, and `shown_name` its name in messages. `window`
-    is the range of data keys `[lower, upper)` to take from the file, and `part` is the same range
-    in raw user keys. Both are None if the entire file is needed.
+    - `number`: its position among the files to fetch.
+    - `shown_name`, `object_name`: the file's name in messages, and in the storage.
+    - `window`: the RocksDB data keys `[lower, upper)` to take from the file, or None if the
+      entire file is needed.
+    - `part`: the same range in raw user keys, or None.
     """
 
     number: int
@@ -74,9 +76,10 @@ class PlannedFile(Struct, frozen=True):
 def plan_parts(
     backup_dir: BackupDir, file: BackupFile, wanted: KeySet, number: int, *, is_raw: bool
 ) -> list[PlannedFile]:
-    """Return a PlannedFile for each key range in which a backup file overlaps the `wanted` keys.
+    """Determine which key ranges of a backup file must be fetched to get the `wanted` keys.
 
-    The results are numbered consecutively, starting at `number`.
+    Return one entry per range in which the file overlaps these keys. The entries are numbered
+    consecutively, starting at `number`.
     """
     file_keys = file.keys
     parts: list[PlannedFile] = []
@@ -109,7 +112,12 @@ class FetchMethod(str, Enum):
 
 
 class ReadyFile(Struct, frozen=True):
-    """The result of fetching a file; `path` is None if it is corrupt or has no wanted keys."""
+    """The result of fetching a backup file to the local disk.
+
+    - `how`: the method used, such as a download or a hard link.
+    - `path`: the local file; None if the backup file is corrupt or has no wanted keys.
+    - `finding`: describes the corruption, if any.
+    """
 
     planned: PlannedFile
     how: FetchMethod
@@ -118,11 +126,15 @@ class ReadyFile(Struct, frozen=True):
 
 
 class FileFetcher:
-    """Fetches backup files into the directory `staging`, reusing local copies in `local_files`.
+    """Downloads or hard-links backup files into a local directory, for a restore or merge.
 
-    `local_root` is the storage's directory if the storage is local. `verify` checks each file's
-    SHA-256, and `cipher` decrypts encrypted files. `take` is called before each read to enforce
-    `rate`, the limit in bytes per second (None: unlimited).
+    - `local_root`: the storage's directory if the storage is local.
+    - `staging`: the directory that receives the files.
+    - `verify`: check each file's SHA-256.
+    - `cipher`: decrypts encrypted files.
+    - `local_files`: copies from earlier restores, which are reused instead of downloaded.
+    - `rate`: the limit in bytes per second, or None for no limit.
+    - `take`: called with the byte count before each read, to enforce that limit.
     """
 
     def __init__(
@@ -150,9 +162,9 @@ class FileFetcher:
         self._stopping = threading.Event()
 
     def fetch_all(self, files: Sequence[PlannedFile], jobs: int) -> Iterator[ReadyFile]:
-        """Fetch `jobs` files at a time and yield the results in order.
+        """Fetch backup files to the local disk, `jobs` at a time, and yield them in order.
 
-        Corruption is reported in the results. Raise StorageError if the storage fails.
+        A corrupt file is yielded with its `finding` set. Raise StorageError if the storage fails.
         """
         threads = Threads(jobs, thread_name_prefix="fetch")
         pending: deque[Future[ReadyFile]] = deque()
@@ -169,7 +181,7 @@ class FileFetcher:
                 threads.shutdown(wait=True, cancel_futures=True)
 
     def fetch(self, planned: PlannedFile) -> ReadyFile:
-        """Fetch one file, and verify it."""
+        """Fetch one backup file to the local disk, verify it, and trim it to the wanted keys."""
         path = self._staging / f"{planned.number:08d}.sst"
         try:
             how = self._link_or_copy(planned, path)
@@ -188,7 +200,7 @@ class FileFetcher:
             return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written "
+                f"{e.filename or path}: the local copy of a backup file cannot be written "
                 f"({os_error_reason(e)}){write_error_advice(e)}"
             ) from None
 
@@ -259,7 +271,10 @@ class FileFetcher:
         return self._has_no_symlinks(folder) and _link_file(self._local_root / object_name, path)
 
     def _has_no_symlinks(self, folder: str) -> bool:
-        """Return whether a directory's path has no symbolic links, which the storage rejects."""
+        """Return whether the path of a directory in the local storage is free of symbolic links.
+
+        The storage refuses to follow symbolic links, so hard-linking must not follow them either.
+        """
         if folder not in self._plain_folders:
             root = os.path.realpath(self._local_root or "")
             real = os.path.realpath(os.path.join(root, folder))
@@ -334,7 +349,10 @@ def _private(path: str, flags: int) -> int:
 
 def _check_size(file: BackupFile, size: int) -> None:
     if file.size and size != file.size:
-        raise CorruptionError(f"has {size} bytes, backupmeta says {file.size}")
+        raise CorruptionError(
+            f"the file has {size} bytes, backupmeta says {file.size}; it is truncated or was "
+            "replaced"
+        )
 
 
 def _check_hash(file: BackupFile, digest: bytes) -> None:

@@ -33,7 +33,11 @@ class LocalFileCache:
     """
 
     def __init__(self, folder: Path, older: Mapping[bytes, Path]) -> None:
-        """Index the downloads in `folder`, creating the directory if necessary."""
+        """Index the files that earlier restores downloaded to `folder`, creating it if necessary.
+
+        `older` maps SHA-256 to path for the SST files of the store directory that `restore
+        --update` is updating.
+        """
         self._folder = folder
         self._older = older
         self._complete: set[bytes] = set()
@@ -54,7 +58,7 @@ class LocalFileCache:
                 partial_path.unlink(missing_ok=True)
 
     def take(self, sha256: bytes, path: Path) -> bool:
-        """Hard-link a completed download to `path`; return False if there is none.
+        """Hard-link the downloaded file with this SHA-256 to `path`; return False if there is none.
 
         If the file system has no hard links, the file is moved instead.
         """
@@ -74,7 +78,10 @@ class LocalFileCache:
         return True
 
     def older(self, sha256: bytes) -> Path | None:
-        """Return the file with this SHA-256 in the directory being updated, or None."""
+        """Return the SST file with this SHA-256 that an earlier restore left in the target.
+
+        Only `restore --update` has such files. Return None if there is none.
+        """
         return self._older.get(sha256)
 
     def forget(self, sha256: bytes) -> None:

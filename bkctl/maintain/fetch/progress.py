@@ -50,7 +50,10 @@ class ScanProgress:
     """
 
     def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:
-        """Track the files that overlap `keys`."""
+        """Prepare to report the progress of a scan of the key ranges `keys` to `advance`.
+
+        Only the backup files that overlap these ranges count toward the total.
+        """
         read = [file for file in files if keys.meets(file.keys)]
         ends = sorted((file.keys.end_key or _AFTER_ALL_KEYS, file.size) for file in read)
         self._left, self._advance = deque(ends), advance
@@ -60,7 +63,10 @@ class ScanProgress:
         """The first key at which another file is finished."""
 
     def reach(self, raw_key: bytes) -> None:
-        """Count the files that end at or before `raw_key`, and report the progress."""
+        """Record that the scan has reached `raw_key`, and report the progress.
+
+        Backup files that end at or before this key now count as done.
+        """
         while self._left and self._left[0][0] <= raw_key:
             self._size += self._left.popleft()[1]
             self._files += 1

@@ -48,15 +48,15 @@ _OWN_WRITER = "bkctl "
 class MergeChain(Struct, frozen=True):
     """A backup chain that has been loaded and planned for merging into one full backup.
 
-    `backups` are ordered oldest first. `ranges` are the key ranges to merge, and are empty if
-    `findings` reports corruption.
-
-    `complete_keys` are the keys that the chain can restore. `through` has the timestamps up to
-    which these keys have no missing writes. `holes` describe the keys that the chain cannot
-    restore. `gaps` and `skipped` were left out by one backup and not covered by a later one.
-
-    `lineages` are the store states recorded by the last backup. `has_schemas` means that the chain
-    contains all of TiDB's meta keys.
+    - `backups`: the backups, oldest first.
+    - `ranges`: the key ranges to merge; empty if `findings` reports corruption.
+    - `gaps`, `skipped`: the key ranges and Regions that one backup left out and no later
+      backup covered.
+    - `complete_keys`: the keys that the chain can restore.
+    - `holes`: messages about the keys that the chain cannot restore.
+    - `has_schemas`: the chain contains all of TiDB's meta keys.
+    - `through`: the timestamps up to which the restorable keys have no missing writes.
+    - `lineages`: the states of the source stores, as recorded by the newest backup.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -96,7 +96,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def window(self) -> KeySet:
-        """The key range that the backups were limited to."""
+        """The key range that the chain's backups were limited to, or all keys if there was none."""
         window = self.last.facts.window
         return ALL_KEYS if window is None else KeySet.of([window])
 
@@ -127,7 +127,7 @@ def read_chain(
     if backups[0].facts.is_partial:
         raise UsageError(
             f"{storage.url}: cannot merge: backup {backups[0].name} is partial because its store "
-            "was corrupt, and the merged backup would appear complete"
+            "was corrupt, and the merged backup would appear complete although keys are missing"
         )
     loaded, findings = load_checked_chain(storage, backups)
     links = loaded.backups
@@ -145,7 +145,7 @@ def read_chain(
     last = links[-1].meta
     plain = has_plain_keys(last.is_raw_kv, last.api_version)
     files = list(_layered(links, coverage.usable, is_raw=plain))
-    family = _family_of(storage, links)
+    family = _raw_column_family(storage, links)
     findings += _check_families(files, (family,) if family else (WRITE, DEFAULT))
     reports = [link.report for link in links if link.report is not None]
     return MergeChain(
@@ -168,10 +168,16 @@ def read_chain(
     )
 
 
-def _skipped(reports: Sequence[Report], whole: KeySet) -> tuple[Skipped, ...]:
-    """Return the Regions that one backup skipped and no later backup covers."""
+def _skipped(reports: Sequence[Report], complete_keys: KeySet) -> tuple[Skipped, ...]:
+    """Return the Regions that one backup of a chain skipped and no later backup covers.
+
+    `reports` are the backups' reports, and `complete_keys` are the keys that the chain can restore.
+    """
     had_later = {
-        each.region_id for report in reports for each in report.uncovered if whole.has(each.keys)
+        each.region_id
+        for report in reports
+        for each in report.uncovered
+        if complete_keys.has(each.keys)
     }
     skipped = {
         skip.region_id: skip
@@ -182,7 +188,7 @@ def _skipped(reports: Sequence[Report], whole: KeySet) -> tuple[Skipped, ...]:
     return tuple(skipped.values())
 
 
-def _family_of(storage: Storage, links: Sequence[LoadedBackup]) -> str:
+def _raw_column_family(storage: Storage, links: Sequence[LoadedBackup]) -> str:
     """Return the column family of a RawKV chain, or an empty string for transactional data.
 
     Raise UsageError if the chain has several.

@@ -62,13 +62,15 @@ _FOLDER = "bkctl-merge-"
 
 
 class MergeRequest(Struct, frozen=True):
-    """The settings for merging the backup chain that ends with the backup `chain`.
+    """The options for merging a backup chain into one new full backup.
 
-    `chain` defaults to the newest backup, or the newest of `store_id`. `name` defaults to one based
-    on the end timestamp. `rate_limit` is in bytes per second written by all workers together.
-    `cipher` decrypts the chain and encrypts the result. `allow_gaps` merges only the keys for which
-    the chain is intact, instead of failing. `wait_lock` is the seconds to wait for the repository
-    lock.
+    - `chain`: the name of the chain's last backup. The default is the newest backup, or the
+      newest of the store `store_id`.
+    - `name`: the name of the new backup; by default it is based on the end timestamp.
+    - `rate_limit`: the maximum bytes per second written by all workers together.
+    - `cipher`: decrypts the chain and encrypts the new backup.
+    - `allow_gaps`: merge only the keys for which the chain is intact, instead of failing.
+    - `wait_lock`: the number of seconds to wait for the repository lock.
     """
 
     storage: StorageSpec
@@ -184,9 +186,10 @@ def _name(request: MergeRequest, chain: MergeChain) -> str:
 
 
 def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
-    """Make a resumed merge split its output files in the same way as the interrupted run.
+    """Make a resumed merge split its output SST files in the same way as before the interruption.
 
-    If that run did not split files by table, return the chain with `has_schemas` cleared.
+    A merge splits files at table boundaries if `chain.has_schemas` is set. If the interrupted merge
+    in `backup_dir` did not do that, return the chain with the flag cleared.
     """
     if backup_dir.read_claim() is None or was_started_by_table(backup_dir, None):
         return chain
@@ -309,7 +312,11 @@ def _run(
     listener: Listener,
     is_cancelled: Callable[[], bool],
 ) -> RunResult:
-    """Merge the unfinished ranges; the result also includes those of earlier runs."""
+    """Merge the key ranges that are not yet in `finished`, using the worker processes of `pool`.
+
+    `finished` are the ranges that an interrupted merge completed. The returned range count and file
+    list include them.
+    """
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
     left = list(subtract_spans(chain.ranges, spans))
     total = len(left)

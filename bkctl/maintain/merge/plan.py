@@ -32,7 +32,10 @@ _PORTIONS_PER_JOB = 4
 
 
 class LayeredFile(Struct, frozen=True):
-    """A file of a backup chain; `layer` is the index of its backup, oldest first."""
+    """An SST file to merge, with the position (`layer`) of its backup in the backup chain.
+
+    Position 0 is the oldest backup.
+    """
 
     layer: int
     planned: PlannedFile
@@ -68,7 +71,7 @@ def plan_ranges(
     """
     ranges = []
     for group in _overlapping(sorted(files, key=lambda file: file.start_key)):
-        bounds = [group[0].start_key, *_cuts(group, range_size), _end_of(group)]
+        bounds = [group[0].start_key, *_cuts(group, range_size), _highest_end_key(group)]
         for start_key, end_key, inside in _split(group, bounds):
             ranges.append(_make_range(start_key, end_key, inside, is_raw=is_raw))
     return ranges
@@ -89,7 +92,7 @@ def _overlapping(ordered: Sequence[LayeredFile]) -> Iterator[list[LayeredFile]]:
         yield group
 
 
-def _end_of(group: Sequence[LayeredFile]) -> bytes:
+def _highest_end_key(group: Sequence[LayeredFile]) -> bytes:
     ends = [file.end_key for file in group]
     return b"" if b"" in ends else max(ends)
 
@@ -132,9 +135,10 @@ def _split(
 def _make_range(
     start_key: bytes, end_key: bytes, inside: Sequence[LayeredFile], *, is_raw: bool
 ) -> MergeRange:
-    """Build the MergeRange for `[start_key, end_key)` from the files that overlap it.
+    """Build the key range `[start_key, end_key)` of a merge, with the files that overlap it.
 
-    It is labelled with the Region of the newest file that covers `start_key`.
+    `inside` are those files. The range gets the Region ID and epoch from the name of the newest
+    file that covers `start_key`.
     """
     files = tuple(sorted(inside, key=lambda file: file.planned.number))
     at_start = (file for file in files if file.start_key <= start_key)
@@ -150,7 +154,10 @@ def _make_range(
 
 
 def portion_size(total: int, jobs: int) -> int:
-    """Return how many stored bytes each merge job should get, so that all workers stay busy."""
+    """Return how many bytes of backup files to merge in one batch, so that all workers stay busy.
+
+    `total` is the stored size of the entire chain, and `jobs` is the number of worker processes.
+    """
     return max(_LEAST_PORTION, min(PORTION_SIZE, total // (jobs * _PORTIONS_PER_JOB)))
 
 

@@ -43,22 +43,28 @@ class MergeTask(BackupTask, frozen=True):
     """The settings of a merge, as passed to its worker processes.
 
     A worker merges files by loading them into a temporary RocksDB store and backing that store up.
-    `layered` is the current temporary store, and such stores are built in `views[0].db_dir`.
-    `local_root` is the repository's directory if the storage is local.
+    Such stores are built in the directory `views[0].db_dir`.
+
+    - `local_root`: the repository's directory if the storage is local.
+    - `layered`: the temporary store that is currently being backed up.
     """
 
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
     def note_current_store(self, view: int) -> None:
-        """Do nothing, because a merge reads backup files rather than a TiKV store.
+        """Do nothing; a backup uses this hook to report which TiKV store it is reading.
 
-        The worker reports the names of those files when it builds its temporary store.
+        A merge reads backup files rather than a store. The worker reports the names of those files
+        when it builds its temporary store.
         """
 
     def open_view(self, view: int) -> Database:
         if self.layered is None:
-            raise ValueError("the merge task has no temporary store to open")
+            raise ValueError(
+                "internal error: the merge tried to open its temporary RocksDB store before "
+                "building it"
+            )
         return self.layered.open()
 
 
@@ -66,15 +72,16 @@ _source = OpenedStorage()
 
 
 def run_portion(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Merge one batch of ranges, emitting one RangeDone or RangeFailed for each.
+    """Merge one batch of a backup chain's key ranges into new SST files, in a worker process.
 
-    A corrupt file fails all ranges of the batch, with the file's name in the error.
+    `emit` receives one RangeDone or RangeFailed event per range. A corrupt file fails all ranges of
+    the batch, with the file's name in the error.
     """
     task = job.task
     assert isinstance(task, MergeTask)
     with ExitStack() as stack:
         try:
-            layered = stack.enter_context(_portion_store(task, _files_of(job), cancelled))
+            layered = stack.enter_context(_portion_store(task, _files_to_merge(job), cancelled))
         except CancelledError:
             return
         except BkctlError as e:
@@ -91,8 +98,8 @@ def _fail(job: RangeJob, emit: Emit, kind: str, message: str) -> None:
         emit(RangeFailed(number, kind, message))
 
 
-def _files_of(job: RangeJob) -> list[LayeredFile]:
-    """Return the distinct files of a job's ranges, ordered by backup."""
+def _files_to_merge(job: RangeJob) -> list[LayeredFile]:
+    """Return the SST files that a batch of key ranges needs, each once, oldest backup first."""
     files: dict[int, LayeredFile] = {}
     for _, merge_range in job.ranges:
         assert isinstance(merge_range, MergeRange)
@@ -104,7 +111,11 @@ def _files_of(job: RangeJob) -> list[LayeredFile]:
 def _portion_store(
     task: MergeTask, files: list[LayeredFile], cancelled: Callable[[], bool]
 ) -> Iterator[LayeredStore]:
-    """Build a temporary store from `files`, and delete it at the end of the `with` block."""
+    """Build a temporary RocksDB store from backup files, for the duration of a `with` block.
+
+    Records of newer backups override those of older ones, so backing this store up merges the
+    files.
+    """
     stores = task.views[0].db_dir
     with temp_file_errors(stores):
         folder = Path(tempfile.mkdtemp(prefix="portion-", dir=stores))
@@ -116,7 +127,7 @@ def _portion_store(
                 zip(files, ready, strict=True), key=lambda entry: entry[0].layer
             )
         ]
-        heartbeat.note(_names_of(files))
+        heartbeat.note(_summarize_file_names(files))
         yield build_layers(folder / "db", layers)
     finally:
         # Close the store first, so that nothing keeps its deleted files open.
@@ -155,7 +166,7 @@ def _fetch(
     return paths
 
 
-def _names_of(files: list[LayeredFile]) -> str:
+def _summarize_file_names(files: list[LayeredFile]) -> str:
     """Return the names of the first few files and a count of the rest, for a message."""
     names = ", ".join(file.planned.shown_name for file in files[:_SHOWN_FILES])
     more = len(files) - _SHOWN_FILES

@@ -86,7 +86,10 @@ class VerifyRun:
 
 
 def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
-    """Describe a verification job as a BackupRange, so that progress output can show its keys."""
+    """Return the key range that a verification task covers, in the form used by backups.
+
+    This lets verify use the same progress display as a backup.
+    """
     files = _files(job)
     if isinstance(job, CheckJob):
         start_key, end_key = files[0].keys.start_key, files[0].keys.end_key
@@ -105,7 +108,7 @@ def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
 
 
 def _region_id(file_name: str) -> int:
-    """Return the Region ID in a file name, or 0 if the name has another format."""
+    """Return the Region ID in a backup SST file's name, or 0 if the name has another format."""
     _, _, rest = file_name.partition("_")
     digits = rest.partition("_")[0]
     return int(digits) if digits.isdecimal() and len(digits) <= 20 else 0

@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 
 
 class CheckJob(Struct, frozen=True):
-    """A job that checks the files of one key range; `number` is its position in the run."""
+    """A request to a worker process to verify a backup's SST files for one key range.
+
+    `number` is the request's position in the list of all requests, and `name` is the backup's name.
+    With `deep`, every record is checked in addition to the files' hashes.
+    """
 
     number: int
     storage: StorageSpec
@@ -48,21 +52,27 @@ VerifyJob = CheckJob | CompareJob
 
 
 class JobStarted(Struct, frozen=True):
-    """The event that a worker has started a job."""
+    """A worker process's message that it has started to verify or compare a key range."""
 
 
 class JobAdvanced(Struct, frozen=True):
-    """A progress event with the records and bytes that a job has checked so far."""
+    """A worker process's message with the records and bytes of a key range checked so far."""
 
     kvs: int
     plain_bytes: int
 
 
 class JobResult(Struct, frozen=True):
-    """The result of a verification job: its findings, or an `error` if it could not finish.
+    """A worker process's result of verifying one key range of a backup.
 
-    `checked_bytes` counts stored bytes read; `kvs` and `plain_bytes` count the data checked. When a
-    backup chain is compared, differences are reported only in `causes`.
+    - `findings`: corruption found in the backup's files.
+    - `checked_bytes`: the stored bytes that were read.
+    - `kvs`, `plain_bytes`: the key-value pairs and uncompressed bytes that were checked.
+    - `differing`, `differences`: the number of keys that differ from the store, and the first
+      few of those keys.
+    - `error`: why the check could not finish, if it could not.
+    - `causes`: the differing keys by cause. When a backup chain is compared, differences are
+      reported only here.
     """
 
     findings: tuple[Finding, ...] = ()

@@ -25,7 +25,7 @@ Pair = tuple[BackupFile, ...]
 
 
 class Subset(Struct, frozen=True):
-    """A fraction of a backup's files that one verify run reads.
+    """A fraction of a backup's files to verify, so that verification can be spread over days.
 
     Each file is assigned a number from 0 to `ring - 1`. The subset has the files of `width`
     consecutive numbers, starting at `start` and wrapping around to 0. `text` describes the subset
@@ -38,9 +38,10 @@ class Subset(Struct, frozen=True):
     text: str
 
     def of(self, name: str, pairs: Sequence[Pair]) -> list[Pair]:
-        """Select the groups of files of the backup `name` that belong to this subset.
+        """Return the files of the backup `name` that belong to this subset, in their given order.
 
-        The order of `pairs` is preserved.
+        Each item of `pairs` is a group of SST files that must be checked together, such as a write
+        CF file and its default CF file. A group is selected or omitted as one.
         """
         if not pairs:
             return []

@@ -73,10 +73,14 @@ class PartRead(Struct, frozen=True):
 class Verification(Struct, frozen=True):
     """The result of verifying one backup.
 
-    `checked_bytes` counts the stored bytes read. `errors` are checks that could not be completed.
-    `differences` is None unless the backup was compared with a store. `holes` describe key ranges
-    for which the backup chain is broken, and `uncovered` are keys that it never covered.
-    `part_read` is set if only a subset of the files was read. `notices` are informational.
+    - `checked_bytes`: the stored bytes that were read.
+    - `damages`: the corruption found.
+    - `errors`: messages about checks that could not be completed.
+    - `differences`: the keys that differ from a store; None if no store was compared.
+    - `holes`: messages about key ranges for which the backup chain is broken.
+    - `uncovered`: the keys that the backup chain never covered.
+    - `part_read`: set if only a subset of the files was read.
+    - `notices`: informational messages.
     """
 
     name: str
@@ -231,10 +235,10 @@ class Verifier:
         return found
 
     def verify(self, name: str, listener: Listener, against: Against | None = None) -> Verification:
-        """Verify one backup and, with `against`, compare it with a store.
+        """Verify the backup `name` and, if `against` specifies stores, compare it with them.
 
         Raise UsageError if no complete backup has this name or it cannot be verified with these
-        options, and StorageError if the repository fails. Errors from opening the store propagate.
+        options, and StorageError if the repository fails. Errors from opening a store propagate.
         """
         started_at = time.monotonic()
         backup_dir = open_backup(self._storage, name)
@@ -333,10 +337,10 @@ class Verifier:
     def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
         """Yield a finding for each of these base backups that is corrupt or has missing files."""
         new = [each for each in below if each.name not in self._counted]
-        lacking = find_backups_with_missing_files(
+        incomplete = find_backups_with_missing_files(
             self._storage, [each for each in new if each.is_complete]
         )
-        self._counted |= {each.name: lacking.get(each.name, each) for each in new}
+        self._counted |= {each.name: incomplete.get(each.name, each) for each in new}
         for each in below:
             if not (found := self._counted[each.name]).is_complete:
                 yield Finding(
@@ -409,7 +413,11 @@ class Verifier:
         return add_up_chain(found, counted, chain.is_collected), results
 
     def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
-        """Return an incremental backup's chain, or None and the reason why it cannot be read."""
+        """Load the backup chain of an incremental backup, in order to compare it with a store.
+
+        Return (chain, "") on success, (None, reason) if the chain cannot be read, and (None, "")
+        for a full backup.
+        """
         if not meta.start_version:
             return None, ""
         chains = self._read_catalog().chains

@@ -34,7 +34,7 @@ Emit = Callable[[VerifyEvent], None]
 
 
 class _OpenedDatabase:
-    """Keeps the store of the current job open for later jobs."""
+    """Caches the RocksDB store that a worker opened last, for comparing further key ranges."""
 
     def __init__(self) -> None:
         self._db_dir: Path | None = None
@@ -54,7 +54,10 @@ _database = _OpenedDatabase()
 
 
 class _Meter:
-    """Counts a job's progress, reports it periodically, and raises if the job is cancelled."""
+    """Counts the records and bytes that a worker has verified, and reports them periodically.
+
+    `advance` raises CancelledError if the verification has been cancelled.
+    """
 
     def __init__(self, emit: Emit, cancelled: Callable[[], bool]) -> None:
         self._emit, self._cancelled = emit, cancelled
@@ -73,7 +76,10 @@ class _Meter:
 
 
 def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Run one verification job and emit one JobResult, unless the job is cancelled."""
+    """Verify one key range of a backup, or compare it with a store, in a worker process.
+
+    `emit` receives progress events and then, unless the work is cancelled, one JobResult.
+    """
     # Reference counting frees everything that the hot loop allocates, so cyclic GC only costs time.
     gc.disable()
     emit(JobStarted())

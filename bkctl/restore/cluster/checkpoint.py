@@ -29,7 +29,7 @@ class RestoreCheckpoint:
     """
 
     def __init__(self, cluster_id: int, plan: RestorePlan) -> None:
-        """Open or create the checkpoint file, and lock it.
+        """Open or create the checkpoint file for restoring `plan` into this cluster, and lock it.
 
         Raise UsageError if another process holds the lock, and StorageError if the file cannot be
         created.
@@ -71,11 +71,11 @@ class RestoreCheckpoint:
 
     @property
     def is_started(self) -> bool:
-        """Whether an earlier run started writing to the cluster."""
+        """Whether an earlier attempt at this restore started writing to the cluster."""
         return bool(self._done)
 
     def has(self, planned: PlannedFile) -> bool:
-        """Return whether an earlier run ingested this file completely."""
+        """Return whether an earlier attempt at this restore ingested this file completely."""
         return _line(planned) in self._done
 
     def add(self, planned: PlannedFile) -> None:
@@ -84,7 +84,7 @@ class RestoreCheckpoint:
             os.write(self._file, f"{_line(planned)}\n".encode())
 
     def begin(self) -> None:
-        """Discard earlier progress, and record that this run has started writing to the cluster."""
+        """Clear the checkpoint file, and record that the restore has started writing data."""
         os.ftruncate(self._file, 0)
         self._done = frozenset()
         os.write(self._file, b"begun\n")

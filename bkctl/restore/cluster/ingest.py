@@ -25,8 +25,10 @@ from bkctl.tikv.tikv import StoreClient
 class Loader(Struct, frozen=True):
     """Ingests SST files into a running TiKV cluster.
 
-    Threads may share a loader if each loads different files. `has_plain_keys` means that keys have
-    no timestamp suffix. If a Region rejects its data, the request is retried for up to `seconds`.
+    Threads may share a loader if each loads different files.
+
+    - `has_plain_keys`: the keys have no timestamp suffix (RawKV before API V2).
+    - `seconds`: how long to retry if a Region rejects its data.
     """
 
     stores: StoreClient
@@ -66,15 +68,15 @@ class Loader(Struct, frozen=True):
                 deadline = self.stores.pd.deadline(self.seconds)
 
     def load_all(self, files: Iterable[RecordFile]) -> None:
-        """Ingest the files in order, and delete each one afterwards."""
+        """Ingest local SST files into the cluster in order, and delete each one afterwards."""
         for file in files:
             self.load(file.path, file.path.name, file.family)
             file.path.unlink()
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
-        """Prepare an SST file for upload to TiKV.
+        """Prepare an SST file that fits in one Region for upload to TiKV.
 
-        The table properties from which TiKV estimates Region sizes are added to it.
+        The upload gets the additional table properties from which TiKV estimates Region sizes.
         """
         sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
         has_versions = family == WRITE and not self.has_plain_keys

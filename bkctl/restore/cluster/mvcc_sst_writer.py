@@ -33,7 +33,10 @@ Change = tuple[bytes, "bytes | None"]
 
 
 class RecordFile(Struct, frozen=True):
-    """An SST file with records of one column family; the code that receives it must delete it."""
+    """A temporary SST file with records of one column family, ready to be ingested into TiKV.
+
+    The code that ingests the file must delete it afterwards.
+    """
 
     path: Path
     family: str
@@ -90,7 +93,7 @@ class _Piece:
         return tuple(file for file in (self._values.finish(), self._writes.finish()) if file)
 
     def abandon(self) -> None:
-        """Delete the files that have not been finished."""
+        """Delete this batch's partly written SST files; finished files are kept."""
         self._values.abandon()
         self._writes.abandon()
 

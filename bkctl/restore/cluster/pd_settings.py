@@ -82,16 +82,17 @@ class Setting(Struct, frozen=True):
 
 
 class SettingsReport(Struct, frozen=True):
-    """A report on how each TiDB setting in a backup was restored.
+    """The outcome of restoring a backup's TiDB settings, such as resource groups.
 
-    It also has messages about metadata that could not be read.
+    - `settings`: the outcome for each setting.
+    - `problems`: messages about TiDB metadata in the backup that could not be read.
     """
 
     settings: tuple[Setting, ...]
     problems: tuple[str, ...]
 
     def select(self, status: Status, kind: SettingKind | None = None) -> list[Setting]:
-        """Return the settings with this status, of one kind or of all."""
+        """Return the TiDB settings whose restore outcome is `status`, optionally of one `kind`."""
         return [
             each for each in self.settings if each.status is status and kind in (None, each.kind)
         ]
@@ -182,7 +183,9 @@ class SettingsRestore:
         key, start_ts = table.meta_key, self._pd.tso()
         stored = dict(Reader(layout, self._pd, start_ts).pairs(key, key + b"\0")).get(key)
         if stored is None:
-            raise ClusterError("the table's schema was not found in the cluster")
+            raise ClusterError(
+                "the table's schema was not found in the cluster after it was restored"
+            )
         transaction = Transaction(
             layout.connect(self._pd), start_ts, [(key, disable_ttl(stored))], 1
         )
@@ -229,7 +232,10 @@ class SettingsRestore:
         return Setting(SettingKind.PLACEMENT_POLICY, policy.name.text, status)
 
     def _find_obstacle(self, rules: Sequence[Rule]) -> str:
-        """Return why PD would reject these rules and what to do about it, or an empty string."""
+        """Check whether PD can accept these placement rules.
+
+        Return the reason why it cannot, with advice for the user, or an empty string if it can.
+        """
         if not self._config.has_placement_rules_enabled():
             return (
                 "placement rules are disabled in PD; first run pd-ctl config placement-rules enable"

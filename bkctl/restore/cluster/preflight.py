@@ -54,9 +54,10 @@ class Layout(Struct, frozen=True):
 
     @property
     def modes(self) -> tuple[tuple[int, KeyRange], ...]:
-        """The key ranges in which TiKV stores data of this format, as (API version, range) pairs.
+        """The key ranges in which TiKV can store the backup's data, as (API version, range) pairs.
 
-        Requests for keys in a range must use that range's API version.
+        API V2 reserves key prefixes for RawKV, transactional and TiDB data. Requests for keys in a
+        range must use that range's API version. Before API V2, a single range covers all keys.
         """
         if self.api_version != API_V2:
             # V1TTL uses V1 requests.

@@ -76,13 +76,15 @@ Warn = Callable[[str], None]
 class ClusterRequest(Struct, frozen=True):
     """The options of a restore into a running cluster.
 
-    `what` selects the backup and its keys; its target directory is ignored. `pd` is the PD address.
-    `resume` continues an interrupted restore. With `disable_ttl`, TiDB's tables are restored with
-    TTL_ENABLE='OFF'.
-
-    Regions are split to about `region_size` bytes. A Region that rejects data is retried for
-    `deadline` seconds. `rate_limit` is in file bytes per second, regardless of the number of
-    replicas.
+    - `what`: selects the backup and its keys; its target directory is ignored.
+    - `pd`: the address of the cluster's PD.
+    - `into_nonempty`: restore even if the cluster already has data in the key ranges.
+    - `resume`: continue an interrupted restore.
+    - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
+    - `rate_limit`: SST file bytes per second, regardless of the number of replicas.
+    - `region_size`: the approximate size in bytes to which Regions are split.
+    - `deadline`: how many seconds to retry a Region that rejects data.
+    - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
     """
 
     what: RestoreRequest
@@ -114,12 +116,14 @@ def loader_for(
 class ClusterResult(Struct, frozen=True):
     """The outcome of a restore into a cluster.
 
-    If there are `findings`, the backup is corrupt and the restore was aborted. `differences` are
-    the key ranges that did not match the backup when they were read back. `settings` is None unless
-    TiDB's meta keys are restored.
-
-    `regions` is the number of Regions that already covered the keys. `borders` is the number of new
-    split keys. `taken_up` is the number of files that an earlier run had restored.
+    - `findings`: corruption found in the backup; if there is any, the restore was aborted.
+    - `regions`: the number of Regions that covered the keys before the restore.
+    - `borders`: the number of new Region split keys.
+    - `taken_up`: the number of files that an earlier, interrupted restore had ingested.
+    - `differences`: the key ranges that did not match the backup when they were read back.
+    - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
+    - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's
+      meta keys are restored.
     """
 
     plan: RestorePlan
@@ -281,7 +285,10 @@ class _ClusterRestore:
             raise
 
     def check_again(self) -> None:
-        """Raise ClusterError if a TiDB started in the cluster during the restore."""
+        """Raise ClusterError if a TiDB started in the cluster during the restore.
+
+        Such a TiDB allocates table IDs that may collide with those of the restored rows.
+        """
         self._table_ids.check_again(self._pd, self._layout)
 
     def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
@@ -292,7 +299,7 @@ class _ClusterRestore:
         return self._settings.restore_to_pd(dry_run=dry_run) if self._settings else None
 
     def disable_ttl(self) -> None:
-        """Turn TTL off in the restored schemas, if the request asks for that."""
+        """Turn TTL off in the restored table schemas, if `--disable-ttl` was specified."""
         if self._settings is not None:
             self._settings.disable_ttl(self._layout)
 
@@ -369,7 +376,11 @@ class _ClusterRestore:
         return fetcher.fetch_all(files, what.jobs)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:
-        """Compare the cluster's data with the backup, and return `result` with the differences."""
+        """Read the restored data from the cluster and compare it with the backup.
+
+        Return a copy of `result` with the differing key ranges and the number of key-value pairs
+        read.
+        """
         what, now = self._request.what, self._pd.tso()
         reader = Reader(self._layout, self._pd, self._plan.end_ts or now)
         chain = open_chain(self._storage, self._plan.chain[-1].name, cipher=what.cipher)

@@ -45,12 +45,13 @@ _BY_TIDB = (
 class TableIds(Struct, frozen=True):
     """Detects whether the table IDs in a backup would collide with those of the target cluster.
 
-    TiDB allocates table IDs from its NextGlobalID counter. `counted_at` lists the commit timestamps
-    of that counter in the backups, oldest first. `has_counter` means that the counter is restored
-    too. `is_foreign` means that the IDs may come from a counter that is not in the backups.
+    TiDB allocates table IDs from a counter in the meta key NextGlobalID.
 
-    `has_any` means that the restore includes keys that TiDB might read. `has_ids` means that some
-    of these keys contain table IDs.
+    - `has_any`: the restore includes keys that TiDB might read.
+    - `has_ids`: some of those keys contain table IDs.
+    - `has_counter`: the restore includes the counter.
+    - `counted_at`: the commit timestamps of the counter in the backups, oldest first.
+    - `is_foreign`: the IDs may come from a counter that is not in the backups.
     """
 
     has_any: bool
@@ -88,12 +89,19 @@ class TableIds(Struct, frozen=True):
         )
 
     def check(self, pd: PdClient, layout: Layout) -> None:
-        """Raise UsageError if the restored rows would appear in unrelated tables of the cluster."""
+        """Raise UsageError if the backup's table IDs could collide with the cluster's.
+
+        The restored rows would then appear in unrelated tables that have the same IDs.
+        """
         if problem := self._problem(pd, layout):
             raise UsageError(problem)
 
     def check_again(self, pd: PdClient, layout: Layout) -> None:
-        """Raise ClusterError if a TiDB started in the cluster during the restore."""
+        """Repeat the check for table ID collisions after the data has been restored.
+
+        Raise ClusterError if it now fails, which means that a TiDB started in the cluster during
+        the restore.
+        """
         if problem := self._problem(pd, layout):
             raise ClusterError(
                 f"the cluster changed during the restore and must be re-created: {problem}"
@@ -149,9 +157,10 @@ def read_next_global_id(reader: Reader, keyspace: bytes = b"") -> bytes | None:
 
 
 def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
-    """Return whether a backup without TiDB's NextGlobalID key proves that its cluster had no TiDB.
+    """Return whether a backup proves that its source cluster had no TiDB.
 
-    The missing key is proof only if the backup would have included it.
+    The caller has found that the backup does not contain NextGlobalID, a meta key that every TiDB
+    writes. That is proof only if the backup would have included the key.
     """
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()
@@ -165,7 +174,10 @@ def _has_any(backup: BackupSnapshot, keys: KeySet) -> bool:
 
 
 def _settings(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key range of the table mysql.tidb, which a running TiDB updates every minute."""
+    """Yield the key range of the table mysql.tidb, which a running TiDB updates every minute.
+
+    A change in this range shows that a TiDB has run in the cluster.
+    """
     schemas = SchemaReader(reader.pairs)
     for database in schemas.databases:
         for table in schemas.tables(database) if database.name == "mysql" else ():

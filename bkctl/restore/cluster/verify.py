@@ -77,10 +77,13 @@ def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredR
 
 
 class ReadBack(Struct, frozen=True):
-    """Compares restored key ranges in the cluster with the backup; threads may share it.
+    """Verifies a restore by comparing key ranges in the cluster with the backup.
 
-    `now` is the Unix time, in seconds, at which RawKV expiry is evaluated. `full_backups` are the
-    names of the chain's backups that are not incremental.
+    Threads may share an instance.
+
+    - `reader`, `chain`: read the cluster and the backup chain, respectively.
+    - `now`: the Unix time, in seconds, at which RawKV expiry is evaluated.
+    - `full_backups`: the names of the chain's backups that are not incremental.
     """
 
     layout: Layout

@@ -57,7 +57,7 @@ class RestoredBackup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> RestoredBackup:
-        """Return the identifying fields of a backup in a repository."""
+        """Return the name, timestamps, source IDs and hash that identify `backup`."""
         facts = backup.facts
         return cls(
             backup.name,
@@ -72,7 +72,8 @@ class RestoredBackup(Struct, frozen=True):
     def has_same_source(self, other: RestoredBackup) -> bool:
         """Return whether `other` is a backup of the same cluster and store, in the same mode.
 
-        An empty mode matches any mode, because earlier releases did not record it.
+        The mode is transactional or RawKV. If this backup's mode is empty, it matches either,
+        because earlier releases did not record it.
         """
         return (self.cluster_id, self.store_id) == (other.cluster_id, other.store_id) and (
             self.mode in ("", other.mode)
@@ -113,7 +114,10 @@ class RestoredDirectory:
             pass
 
     def files(self) -> dict[bytes, Path]:
-        """Return the paths of the SST files that were restored unchanged, by SHA-256."""
+        """Map SHA-256 to path for this directory's SST files that are exact copies of backup files.
+
+        `restore --update` reuses these files instead of downloading them again.
+        """
         return {
             bytes.fromhex(file.sha256): self.path / name
             for name, file in self._files.items()

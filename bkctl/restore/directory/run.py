@@ -71,10 +71,12 @@ def restore(
 ) -> RestoreResult:
     """Restore a backup chain into the directory `request.target`, and return the outcome.
 
-    Corruption is reported in the result's findings; without findings, the directory is complete and
-    synced to disk. Raise UsageError before anything is started, and StorageError if the repository
-    or the target fails. After any failure the target is unchanged. Fetched files may be kept next
-    to it for the next attempt, and `notify` then receives a message about them.
+    Corrupt backup files are listed in the outcome's `findings`. If there are none, the directory is
+    complete and synced to disk. `advance` receives progress updates.
+
+    Raise UsageError before anything is started, and StorageError if the repository or the target
+    fails. After any failure the target is unchanged. Downloaded files may be kept next to the
+    target for the next attempt, and `notify` then receives a message with their location.
     """
     started_at = time.monotonic()
     target = check_target(request, _local_root(request.storage))

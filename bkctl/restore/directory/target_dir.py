@@ -41,9 +41,10 @@ class TargetDirectory(Struct, frozen=True):
     older: RestoredDirectory | None = None
 
     def is_up_to_date(self, wanted: RestoredContents) -> bool:
-        """Return whether the directory already contains exactly the wanted backup chain.
+        """Return whether the directory already contains exactly the backup chain in `wanted`.
 
-        Raise UsageError if it has a different key range, a later backup or another source's data.
+        Raise UsageError if the directory cannot be updated to that chain, because it holds a
+        different key range, a later backup, or a backup of another cluster or store.
         """
         if self.older is None:
             return False
@@ -68,7 +69,11 @@ class TargetDirectory(Struct, frozen=True):
 
 
 def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDirectory:
-    """Validate `request.target` and return it; raise UsageError if it cannot be restored into."""
+    """Check the directory that a restore will write to, and return it with symlinks resolved.
+
+    Raise UsageError if the directory is a mount point, is inside the local backup repository
+    `local_root`, or is not empty. With `--update`, it may hold an unmodified earlier restore.
+    """
     path = Path(os.path.realpath(request.target))
     older: RestoredDirectory | None = None
     try:

@@ -59,12 +59,13 @@ Warn = Callable[[str], None]
 class AsNewResult(Struct, frozen=True):
     """The outcome of `restore --as-new`, or of its dry run.
 
-    `counts` says how many keys differed from the backup before the restore. `tables` names the
-    affected TiDB tables. `uncovered` are requested keys that the backup does not cover, which are
-    left unchanged.
+    That command resets keys of a running cluster to their state in a backup.
 
-    All changes are visible from `commit_ts` on. It is 0 if nothing was written or the data is
-    RawKV.
+    - `counts`: how many keys differed from the backup before the restore.
+    - `tables`: the names of the affected TiDB tables.
+    - `uncovered`: requested keys that the backup does not cover, which are left unchanged.
+    - `commit_ts`: the timestamp from which all changes are visible; 0 if nothing was written
+      or the data is RawKV.
     """
 
     cluster_id: int
@@ -84,14 +85,16 @@ def put_back(
     *,
     dry_run: bool = False,
 ) -> AsNewResult:
-    """Reset the requested keys in the cluster to their state in the backup.
+    """Reset the requested keys in a running cluster to their state in the backup.
 
-    With `dry_run`, only count the differences. UsageError is raised before anything is changed. If
-    ClusterError is raised, a restore that fits in one transaction has changed nothing. A larger
-    restore keeps the keys written so far, and continues when it is run again.
+    This implements `restore --as-new`. With `dry_run`, only count the keys that differ.
 
-    With API V2, the key ranges in `Layout.modes` are restored one after the other, and an error in
-    one does not undo the earlier ones.
+    UsageError is raised before anything is changed. If ClusterError is raised, a restore that fits
+    in one transaction has changed nothing. A larger restore keeps the keys written so far, and
+    continues when it is run again.
+
+    With API V2, TiDB's keys and the keys in keyspaces are restored in separate steps (one per range
+    in `Layout.modes`), and an error in one step does not undo the earlier ones.
     """
     started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
@@ -123,12 +126,16 @@ def put_back(
 
 
 def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
-    """Raise UsageError if the backup is partial or has gaps in the requested key range."""
+    """Raise UsageError if keys that are to be restored may be missing from the backup.
+
+    That is the case if the backup was taken from a corrupt store (a partial backup), or if it has
+    gaps in the requested key range.
+    """
     what, name = request.what, chain.backups[-1]
     if chain.is_partial:
         raise UsageError(
             f"backup {name} is partial, so --as-new would delete the keys that are missing from "
-            "it. Specify a different backup"
+            "it (it was taken from a corrupt store). Specify a different backup"
         )
     asked = KeySet.of([KeyRange(what.start_key, what.end_key)])
     holes = [hole for hole in chain.coverage.holes if hole.keys & asked]
@@ -174,9 +181,10 @@ class _OverwriteRun:
         self._passage = ScanProgress(chain.files, self._scope.keys, advance)
 
     def count(self) -> int:
-        """Count the keys that differ from the backup, for a dry run.
+        """Count the keys in the cluster that differ from the backup, without writing (a dry run).
 
-        The result is in `counts`. Return 0 in place of a commit timestamp.
+        The totals are stored in `self.counts`. Always return 0, where `write` returns a commit
+        timestamp.
         """
         for part in self._parts():
             part.wait_for_locks(self.ts)
@@ -185,14 +193,17 @@ class _OverwriteRun:
         return 0
 
     def write(self) -> int:
-        """Write the backup's state of every key that differs in the cluster.
+        """Reset every key that differs in the cluster to its state in the backup.
 
         Return the highest commit timestamp, or 0 if nothing was written or the data is RawKV.
         """
         return max([self._write(part) for part in self._parts()], default=0)
 
     def _parts(self) -> Iterator[_Part]:
-        """Yield the keys to restore, grouped by the API version that their requests need."""
+        """Group the keys to restore by the TiKV API version that their requests must use.
+
+        Yield one object per group, which compares and writes the keys of that group.
+        """
         layout = self._layout
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
@@ -274,8 +285,9 @@ class _OverwriteRun:
         if lock is not None:
             raise UsageError(
                 f"cannot restore: key {lock.key.hex().upper()} is locked since {lock.start_ts} "
-                f"({lock.why}), and the restore is too large for one transaction. Stop writes to "
-                "the restored keys, and run the command again"
+                f"({lock.why}), and the restore is too large for one transaction, so it cannot "
+                "run while other clients write. Stop writes to the restored keys, and run the "
+                "command again"
             )
         ts = self._pd.tso()
         loading: deque[Future[None]] = deque()
@@ -301,7 +313,10 @@ class _OverwriteRun:
 
 
 class _Part(Struct, frozen=True):
-    """Reads and writes the restored keys that share one API version."""
+    """Compares and writes the keys of a restore whose requests use the same TiKV API version.
+
+    With API V2, TiDB's keys still need V1 requests, so one restore can have several such groups.
+    """
 
     chain: ChainReader
     layout: Layout
@@ -405,7 +420,6 @@ class Counts(Struct):
         return self.missing + self.changed + self.surplus
 
     def add(self, other: Counts) -> None:
-        """Add the counts of `other` to these counts."""
         self.missing += other.missing
         self.changed += other.changed
         self.equal += other.equal
@@ -413,16 +427,17 @@ class Counts(Struct):
 
 
 def differences(
-    then: Iterable[Answer], now: Iterable[tuple[bytes, bytes]], counts: Counts
+    in_backup: Iterable[Answer], in_cluster: Iterable[tuple[bytes, bytes]], counts: Counts
 ) -> Iterator[tuple[bytes, Answer | None]]:
-    """Compare a backup's records (`then`) with the cluster's key-value pairs (`now`).
+    """Compare a backup's records with the cluster's key-value pairs; both must be in key order.
 
     Yield each key that differs, with its record in the backup, or with None if it must be deleted.
-    Both inputs must be in key order. `counts` is complete once the iterator is exhausted.
+    The numbers of missing, changed, equal and surplus keys are added to `counts`, which is complete
+    once the iterator is exhausted.
     """
-    pairs = iter(now)
+    pairs = iter(in_cluster)
     key, value = next(pairs, (None, b""))
-    for answer in then:
+    for answer in in_backup:
         wanted = answer.key
         while key is not None and key < wanted:
             counts.surplus += 1

@@ -34,7 +34,10 @@ class OverwriteScope(Struct, frozen=True):
     tables: tuple[TableInfo, ...] = ()
 
     def check(self, now: Reader) -> None:
-        """Raise ClusterError if one of the tables has been altered since the restore started."""
+        """Raise ClusterError if a table being restored was altered since the restore started.
+
+        `now` reads the cluster's current table schemas.
+        """
         if not self.tables:
             return
         # Read only the databases of these tables, because writers may be blocked by the locks.
@@ -57,15 +60,16 @@ class OverwriteScope(Struct, frozen=True):
 def find_overwrite_scope(
     chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
 ) -> OverwriteScope:
-    """Return the keys and tables within `window` that can be reset from the backup chain.
+    """Determine which keys and tables `restore --as-new` may reset to their backed-up state.
 
-    `now` reads the target cluster. Raise UsageError if the restore would corrupt a table.
+    `window` is the requested key range, `wanted` is the `--filter` option, and `now` reads the
+    target cluster. Raise UsageError if the restore would corrupt a table.
     """
     asked = KeySet.of([window])
     covered = chain.coverage.complete_keys
     _check_keyspaces(now, asked)
     if read_next_global_id(now) is None:
-        if wanted is not None or (asked & TIDB_KEYS and _is_of_tidb(chain)):
+        if wanted is not None or (asked & TIDB_KEYS and _has_tidb_data(chain)):
             raise UsageError(
                 "cannot restore TiDB tables with --as-new: the cluster has no TiDB. Omit "
                 "--as-new to restore the tables together with their schemas"
@@ -75,7 +79,9 @@ def find_overwrite_scope(
     # Skip tables that the backup excluded on purpose, but not tables in which it has gaps.
     known = covered | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
     backup_tables = [
-        table for table in _tables_of(chain, wanted) if _keys_of(table) & asked & known
+        table
+        for table in _select_user_tables(chain, wanted)
+        if _table_key_ranges(table) & asked & known
     ]
     if not backup_tables and (wanted is not None or not others):
         raise UsageError(
@@ -88,12 +94,13 @@ def find_overwrite_scope(
     for table in backup_tables:
         _check_fully_covered(table, asked, covered)
     keys = (
-        KeySet.of(chained.from_iterable(_keys_of(table).ranges for table in backup_tables)) & asked
+        KeySet.of(chained.from_iterable(_table_key_ranges(table).ranges for table in backup_tables))
+        & asked
     )
     return OverwriteScope(others | keys, tuple(tables))
 
 
-def _is_of_tidb(chain: ChainReader) -> bool:
+def _has_tidb_data(chain: ChainReader) -> bool:
     """Return whether a backup chain holds TiDB data.
 
     It does if it has TiDB's meta keys, or if br took it as a backup of tables.
@@ -101,7 +108,7 @@ def _is_of_tidb(chain: ChainReader) -> bool:
     return chain.coverage.scope != ALL_KEYS or bool(SchemaReader(chain.pairs).databases)
 
 
-def _tables_of(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:
+def _select_user_tables(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:
     """Yield the backup's tables that store rows and match `wanted`, without system tables."""
     for table in chain.tables():
         is_wanted = wanted is None or wanted.takes(table.database.name, table.name)
@@ -109,7 +116,7 @@ def _tables_of(chain: ChainReader, wanted: TableFilter | None) -> Iterator[Table
             yield table
 
 
-def _keys_of(table: TableInfo) -> KeySet:
+def _table_key_ranges(table: TableInfo) -> KeySet:
     """Return the key ranges of a table's rows and current indexes, ignoring dropped indexes."""
     indexes = (None, *(index.id for index in table.indexes))
     parts = (TablePart(own, index) for own in table.physical_ids for index in indexes)
@@ -123,7 +130,10 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
     if now is None:
         name_exists = any(table.full_name.lower() == name.lower() for table in by_id.values())
         what = "was truncated, or dropped and re-created," if name_exists else "was dropped"
-        raise UsageError(f"table {name} {what} since the backup; {leave_out}")
+        raise UsageError(
+            f"table {name} {what} since the backup; --as-new can restore rows only into the "
+            f"original table, so {leave_out}"
+        )
     if what := change_between(in_backup, now):
         raise UsageError(
             f"table {name} has a different schema than in the backup: {what}; {leave_out}"
@@ -138,7 +148,7 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
 
 def _check_fully_covered(table: TableInfo, asked: KeySet, covered: KeySet) -> None:
     """Raise UsageError if only some of a table's rows and index entries would be restored."""
-    keys = _keys_of(table)
+    keys = _table_key_ranges(table)
     if missing := (keys & asked) - covered:
         raise UsageError(
             f"the backup does not have all of table {table.full_name}: keys {missing} are "

@@ -47,7 +47,10 @@ class NewTables:
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
-        """Choose the tables' temporary names; `stamp` makes them unique to this restore."""
+        """Choose a temporary name for each table to restore, used until it has passed its checks.
+
+        `stamp` is a number that goes into the names and makes them unique to this restore.
+        """
         self._sql, self._chosen = sql, chosen
         self._made_databases: list[str] = []
         self._made: dict[TableName, str] = {}
@@ -69,7 +72,10 @@ class NewTables:
         return [each for each in self.remaining if each.has_rows]
 
     def temporary_name(self, chosen: ChosenTable) -> TableName:
-        """Return the name of a table or sequence while the restore runs."""
+        """Return the (database, name) under which an object exists until the restore finishes.
+
+        Tables get a temporary name. Sequences and views use their final name.
+        """
         return self._temporary[chosen.new_name] if chosen.has_rows else chosen.new_name
 
     def check_privileges(self) -> None:
@@ -89,15 +95,19 @@ class NewTables:
         existing = self.existing(each.new_name for each in self.remaining)
         for each in self.remaining:
             if _folded(each.new_name) in existing:
-                old, new = ".".join(each.old_name), f"{each.shown}_old"
+                old, new = ".".join(each.old_name), f"{each.display_name}_old"
                 raise UsageError(
-                    f"{each.shown} is in the cluster already, and the restore does not overwrite "
+                    f"{each.display_name} is in the cluster already, and the restore does not overwrite "
                     f"tables. Restore it under another name with --rename {old}={new}, or drop it "
                     "first"
                 )
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
-        """Return the lower-case names of all tables in the databases of `names`."""
+        """Return the tables that exist in the cluster in any database that occurs in `names`.
+
+        Both `names` and the returned set hold (database, table) pairs; the returned ones are in
+        lower case.
+        """
         databases = sorted({database.lower() for database, _ in names})
         if not databases:
             return set()
@@ -222,10 +232,10 @@ class NewTables:
                 self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
 
     def finish(self, checked: Sequence[ChosenTable]) -> None:
-        """Give the `checked` tables their final names, add foreign keys, and create the views.
+        """Rename the restored tables to their final names, add foreign keys, and create the views.
 
-        After this call, `drop` no longer removes the renamed tables, the sequences or their
-        databases.
+        `checked` are the tables that passed their checks; only these are renamed. After this call,
+        the cleanup method `drop` no longer removes them, the sequences or their databases.
         """
         if checked:
             renames = ", ".join(

@@ -44,9 +44,10 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
 
 
 def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:
-    """Advance a restored table's AUTO_INCREMENT and row ID counters to the values in `wanted`.
+    """Advance a restored table's AUTO_INCREMENT and row ID counters, so that no ID is reused.
 
-    `created` has the current values of the table `name`. The caller has to read the counters back
+    `name` is the table's quoted name. `wanted` is a table definition with the required counter
+    values, and `created` is one with the current values. The caller has to read the counters back
     and check them with `find_low_counters`.
     """
     next_id, next_row_id = _next_ids(wanted)

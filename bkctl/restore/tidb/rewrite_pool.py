@@ -30,7 +30,7 @@ class RewritePool:
     """
 
     def __init__(self, jobs: int) -> None:
-        """Start the workers immediately, because forking is safe only before threads exist."""
+        """Start `jobs` worker processes now, because forking is safe only before threads exist."""
         self._pool = WorkerPool(rewrite_slice, preload=PRELOAD)
         self._jobs = jobs
         self._pool.start_ahead(jobs)
@@ -48,11 +48,12 @@ class RewritePool:
         load: Callable[[Sequence[RecordFile]], None],
         done: Callable[[Slice, SliceMade], None],
     ) -> None:
-        """Rewrite key ranges of tables with their new IDs, and ingest the resulting SST files.
+        """Rewrite key ranges of backed-up tables with their new IDs, and ingest them as SST files.
 
-        Worker processes write the files, and `load` is called in `threads` for each batch of them.
-        `done` is called for each finished range. A range starts only when a worker is free, which
-        limits the files waiting to be ingested.
+        - `slices`: the key ranges. Each starts only when a worker process is free to write its
+          SST files, which limits the files waiting to be ingested.
+        - `load`: ingests one batch of SST files; it is called in the thread pool `threads`.
+        - `done`: called for each rewritten range, with its row count and size.
 
         On failure, terminate the workers and raise DamagedBackupError, StorageError,
         WorkerDiedError or the error from `load`.
@@ -72,13 +73,18 @@ class RewritePool:
                     else:
                         self._pool.submit(job)
                 if self._pool.busy:
-                    loading += [threads.submit(load, files) for files in self._made(done)]
+                    loading += [threads.submit(load, files) for files in self._poll_workers(done)]
         except BaseException:
             self._pool.terminate()
             raise
 
-    def _made(self, done: Callable[[Slice, SliceMade], None]) -> Iterator[Sequence[RecordFile]]:
-        """Poll the workers, and yield the batches of SST files written since the last call."""
+    def _poll_workers(
+        self, done: Callable[[Slice, SliceMade], None]
+    ) -> Iterator[Sequence[RecordFile]]:
+        """Poll the workers, and yield the batches of SST files written since the last call.
+
+        `done` is called for each key range that a worker has finished rewriting.
+        """
         for event in self._pool.wait(_POLL_SECONDS):
             if isinstance(event, JobLost):
                 raise WorkerDiedError(f"cannot rewrite a table under its new IDs: {event.reason}")

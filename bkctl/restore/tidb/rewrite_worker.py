@@ -27,10 +27,12 @@ _BEAT_EVERY = 4096
 class Slice(Struct, frozen=True):
     """A worker job that rewrites one key range of a backed-up table with the new table's IDs.
 
-    The range `[start, end)` uses the table's old IDs. It covers either rows or entries of one
-    index. `part` selects the old and new key prefix, as an index into the list from `moved_parts`.
-
-    The SST files are written to `folder`, which no other job uses. Their commit timestamp is `ts`.
+    - `old`, `new`: the table's definitions in the backup and in the target cluster.
+    - `part`: selects the old and new key prefix, as an index into `moved_parts(old, new)`.
+    - `start`, `end`: the half-open key range, with the old IDs. It covers either rows or the
+      entries of one index.
+    - `ts`: the commit timestamp of the rewritten records.
+    - `folder`: the directory for the resulting SST files, which no other job uses.
     """
 
     storage: StorageSpec
@@ -46,7 +48,10 @@ class Slice(Struct, frozen=True):
 
 
 class PieceMade(Struct, frozen=True):
-    """A worker's message that SST files are ready; ingest them in order, and then delete them."""
+    """A worker's message that it has written a batch of SST files with rewritten table IDs.
+
+    The receiver must ingest the files in order, and then delete them.
+    """
 
     files: tuple[RecordFile, ...]
 
@@ -62,7 +67,10 @@ class SliceMade(Struct, frozen=True):
 
 
 class SliceFailed(Struct, frozen=True):
-    """The message that rewriting a key range failed; `is_damage` means a corrupt backup."""
+    """A worker's message that it could not rewrite a key range with the new table IDs.
+
+    `what` is the error message. `is_damage` is True if the cause is a corrupt backup.
+    """
 
     what: str
     is_damage: bool
@@ -78,7 +86,7 @@ class _OpenedChain:
         self._parts: dict[int, list[MovedPart]] = {}
 
     def reader(self, job: Slice) -> ChainReader:
-        """Return a reader for the job's backup chain, opening it if it is not cached."""
+        """Return a reader for the backup chain that `job` names, opening it if it is not cached."""
         if self._reader is None or self._of != (job.storage, job.backup):
             storage = self._storage.get(job.storage)
             self._reader = open_chain(storage, job.backup, cipher=job.cipher)
@@ -86,7 +94,10 @@ class _OpenedChain:
         return self._reader
 
     def part(self, job: Slice) -> MovedPart:
-        """Return the old and new key prefix for the job's range; call `reader` first."""
+        """Return the key prefixes, with the old and the new table ID, of the range to rewrite.
+
+        Call `reader(job)` first, which clears cached prefixes that belong to another backup.
+        """
         if job.new.id not in self._parts:
             self._parts[job.new.id] = moved_parts(job.old, job.new)
         return self._parts[job.new.id][job.part]
@@ -96,16 +107,17 @@ _opened = _OpenedChain()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Rewrite one key range of a table with its new IDs into SST files, in a worker process.
+    """Rewrite one key range of a backed-up table with the new table's IDs, in a worker process.
 
-    Emit PieceMade for each batch of files, and finally SliceMade on success or SliceFailed.
+    The output is written to SST files. `emit` receives a PieceMade message for each batch of files,
+    and finally SliceMade with the totals, or SliceFailed with the error.
     """
     heartbeat.note(f"table {job.old.name.text}")
     counts = [0, 0]
     try:
         reader, part = _opened.reader(job), _opened.part(job)
         job.folder.mkdir()
-        pairs = _moved(reader, part, job, counts)
+        pairs = _rewrite_pairs(reader, part, job, counts)
         for files in write_records(pairs, job.ts, job.folder):
             emit(PieceMade(files))
         emit(SliceMade(counts[0] if part.has_rows else 0, counts[1]))
@@ -114,12 +126,13 @@ def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
         emit(SliceFailed(what, isinstance(e, CorruptionError)))
 
 
-def _moved(
+def _rewrite_pairs(
     reader: ChainReader, part: MovedPart, job: Slice, counts: list[int]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the job's key-value pairs with their new IDs, in key order.
+    """Yield the backup's key-value pairs in `[job.start, job.end)` with the new table's IDs.
 
-    At the end, `counts` is set to the number of pairs and their size in bytes.
+    The pairs are in key order. `part` has the old and the new key prefix. At the end, `counts` is
+    set to the number of pairs and their size in bytes.
     """
     prefix, cut, renumber = part.new.prefix, len(part.old.prefix), part.renumber
     found = size = 0

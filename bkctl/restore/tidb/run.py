@@ -60,9 +60,11 @@ Warn = Callable[[str], None]
 
 
 class TablesRequest(Struct, frozen=True):
-    """The options of `restore --tidb`.
+    """The options of `restore --tidb`, which restores tables into a running TiDB cluster.
 
-    They specify the backup, the target cluster, its TiDB server, and any new table names.
+    - `into`: the backup to restore, and the target cluster.
+    - `sql`: the cluster's TiDB server.
+    - `renames`: any new table names.
     """
 
     into: ClusterRequest
@@ -71,11 +73,15 @@ class TablesRequest(Struct, frozen=True):
 
 
 class RestoredTable(Struct, frozen=True):
-    """The outcome for one table, with its names in the backup and in the cluster.
+    """The outcome of restoring one table, view or sequence into TiDB.
 
-    `rows` and `size` (bytes of keys and values) are None if unknown, and for views and sequences.
-    `problem` describes a failed check; the table then keeps the name `temporary`. `left_out` is the
-    reason why the table is not restored at all.
+    - `old_name`, `new_name`: its names in the backup and in the cluster.
+    - `rows`, `size`: the row count and the bytes of keys and values; None if unknown, and for
+      views and sequences.
+    - `notes`: how the restored table differs from the original.
+    - `problem`: describes a check that failed after the data was loaded.
+    - `temporary`: the temporary name that the table keeps after a failed check.
+    - `left_out`: the reason why the table is not restored at all.
     """
 
     old_name: str
@@ -90,9 +96,9 @@ class RestoredTable(Struct, frozen=True):
 
 
 class TablesResult(Struct, frozen=True):
-    """The outcome of `restore --tidb`, with a result for each table.
+    """The outcome of `restore --tidb`, with one entry per table in `tables`.
 
-    If there are `findings`, the backup is corrupt and no table was created.
+    `findings` lists corruption in the backup. If there is any, no table was created.
     """
 
     plan: RestorePlan
@@ -103,12 +109,12 @@ class TablesResult(Struct, frozen=True):
 
     @property
     def is_different(self) -> bool:
-        """Whether any restored table failed its final checks."""
+        """Whether any restored table failed a final check, such as ADMIN CHECK TABLE."""
         return any(each.problem for each in self.tables)
 
     @property
     def left_out(self) -> list[RestoredTable]:
-        """Return the tables that are not restored."""
+        """The selected tables that could not be restored and were skipped."""
         return [each for each in self.tables if each.left_out]
 
 
@@ -147,9 +153,12 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
 
 
 class _Moving(Struct, frozen=True):
-    """Pairs the rows or one index of a backed-up table with the new table that receives them.
+    """Maps the rows or one index of a backed-up table to the new table that receives them.
 
-    `part` has the old and new key prefix. `number` is its index in the list from `moved_parts`.
+    - `chosen`: the table in the backup.
+    - `made`: the definition of the table that was created in the cluster.
+    - `number`: the position of `part` in the list that `moved_parts` returns for the table.
+    - `part`: the old and the new key prefix of the rows or index.
     """
 
     chosen: ChosenTable
@@ -242,7 +251,10 @@ class _TableRestore:
             )
 
     def estimate(self) -> None:
-        """Record the sizes of the tables that can be derived from the backup metadata."""
+        """Estimate each table's row count and size from backupmeta, for a dry run's report.
+
+        Tables whose size cannot be derived from backupmeta get no estimate.
+        """
         known = KnownSizes(self._plan)
         for each in self._tables.with_rows:
             if (size := known.of(_physical_ids(each.table))) is not None:
@@ -316,7 +328,7 @@ class _TableRestore:
                     f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
                     "refer to the same cluster"
                 )
-            yield each, read_model(schemas.table_info_with_counters(info), each.shown)
+            yield each, read_model(schemas.table_info_with_counters(info), each.display_name)
 
     def _find_obstacle(self, each: ChosenTable, created: Table) -> str:
         """Return how a newly created table differs from its definition in the backup.
@@ -333,7 +345,11 @@ class _TableRestore:
         return ""
 
     def _complete_tables(self) -> None:
-        """Build the indexes that were not loaded, set the counters, and check every table."""
+        """Finish the tables after their data has been ingested.
+
+        Have TiDB build the indexes that were not loaded from the backup, check every table, and
+        advance its ID counters. Failures are recorded per table.
+        """
         wanted: dict[TableName, Table] = {}
         for each in self._tables.with_rows:
             created, name = self._created[each.new_name], quoted(*self._tables.temporary_name(each))
@@ -413,7 +429,7 @@ class _TableRestore:
             tables.append(
                 RestoredTable(
                     ".".join(each.old_name),
-                    each.shown,
+                    each.display_name,
                     kind,
                     size.rows if size else None,
                     size.size if size else None,
@@ -430,8 +446,8 @@ class _TableRestore:
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:
     """Return the keys at which to split Regions for the restored tables.
 
-    Each new table starts a Region. The other split keys are the backup's `borders`, rewritten with
-    the new table IDs.
+    Each new table starts a Region. The other split keys are `borders`, which were chosen from the
+    backup's file boundaries, rewritten with the new table IDs.
     """
     found = {table_prefix(moving.part.new.table_id) for moving in parts}
     for moving in parts:

@@ -35,9 +35,10 @@ ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
 class ChosenTable(Struct, frozen=True):
     """A table, view or sequence selected for restore, with the definition to create it from.
 
-    `notes` describe the features that are omitted. `database_info` is the DBInfo of the backup's
-    database. If `refusal` is set, the table cannot be restored for that reason, and `table` is
-    empty.
+    - `database_info`: TiDB's DBInfo for the table's database in the backup.
+    - `table`: the definition; empty if `refusal` is set.
+    - `notes`: messages about table features that the restore omits.
+    - `refusal`: the reason why the table cannot be restored, or empty if it can.
     """
 
     old_name: TableName
@@ -49,7 +50,7 @@ class ChosenTable(Struct, frozen=True):
     refusal: str = ""
 
     @property
-    def shown(self) -> str:
+    def display_name(self) -> str:
         """The table's new name as `database.table`, for messages."""
         return ".".join(self.new_name)
 
@@ -62,10 +63,12 @@ class ChosenTable(Struct, frozen=True):
 def choose_tables(
     schemas: SchemaReader, newest: BackupDir, wanted: TableFilter, renames: Renames, end_ts: int
 ) -> tuple[ChosenTable, ...]:
-    """Return the tables that match `wanted` by their names at the backup timestamp.
+    """Return the backup's tables that the filter `wanted` selects, with their new names.
 
-    Raise UsageError if no table matches, if a system table is not renamed, or if a rename rule
-    matches nothing. Raise CorruptionError if the schemas cannot be read.
+    Tables are matched by the names that they had at the backup timestamp `end_ts`.
+
+    Raise UsageError if no table matches, if a system table is not renamed, or if a rule in
+    `renames` matches nothing. Raise CorruptionError if the schemas cannot be read.
     """
     schemas.read_counters()
     read_document: Callable[[TableInfo], Document]

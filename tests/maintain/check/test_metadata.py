@@ -96,7 +96,8 @@ def test_missing_unknown_and_cut_files_are_each_named(taken: Path) -> None:
     assert sorted(told(of(taken))) == sorted(
         [
             f"{names[0]}: is missing",
-            f"{names[1]}: has {size - 1} bytes, backupmeta says {size}",
+            f"{names[1]}: the file has {size - 1} bytes, backupmeta says {size}; it is truncated "
+            "or was replaced",
         ]
     )
     assert check_metadata(of(taken)).extra_files == ("stray.sst",)
