@@ -277,7 +277,8 @@ def test_an_invalid_refscan_program(work: Path) -> None:
     assert (outcome.code, outcome.stderr) == (
         2,
         "bkctl: REFSCAN=/nonexistent is not an executable program. "
-        "Correct the variable or unset it\n",
+        "This environment variable names the refscan tool that bkctl is benchmarked against; "
+        "correct it or unset it\n",
     )
 
 

@@ -146,8 +146,11 @@ def test_a_file_of_nothing_but_wrong_records_ends_in_a_bounded_list(made: MadeBa
 @pytest.mark.parametrize(
     ("claims", "what"),
     [
-        ({"start_key": b"b"}, "the record of key 61 is outside its file's range"),
-        ({"end_key": b"c"}, "the record of key 63 is outside its file's range"),
+        (
+            {"start_key": b"b"},
+            "the record of key 61 is invalid: the key is outside its file's range",
+        ),
+        ({"end_key": b"c"}, "the record of key 63 is invalid: the key is outside its file's range"),
     ],
 )
 @pytest.mark.parametrize("is_raw", [False, True])
