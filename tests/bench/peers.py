@@ -1,4 +1,4 @@
-"""Small scripts in place of the peers, for a PATH on which nothing else is."""
+"""Stub scripts for the tools that bkctl is benchmarked against, for an otherwise empty PATH."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def test_the_peak_is_that_of_the_largest_process_not_ours_nor_a_sum(tmp_path: Pa
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux hands over such processes")
-def test_processes_that_nobody_waited_for_count_and_are_waited_for(tmp_path: Path) -> None:
+def test_orphaned_processes_are_waited_for_and_measured(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     later = f"import sys; sys.stdin.read(); x = b'1' * (90 << 20); open({str(mark)!r}, 'w')"
     script = (
@@ -52,26 +52,28 @@ def test_processes_that_nobody_waited_for_count_and_are_waited_for(tmp_path: Pat
     assert measured.peak > 90 * MIB
 
 
-def test_settings_of_the_user_stay_outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_users_bkctl_environment_variables_are_not_passed_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("BKCTL_RATE_LIMIT", "1")
     script = "import os; print([name for name in os.environ if name.startswith('BKCTL_')])"
     assert run_measured("it", python(script), tmp_path).stdout == "[]\n"
 
 
-def test_a_failure_is_told_with_its_last_line(tmp_path: Path) -> None:
+def test_a_failure_is_reported_with_the_last_line_of_stderr(tmp_path: Path) -> None:
     script = "import sys; print('first\\nbkctl: last', file=sys.stderr); sys.exit(3)"
     with pytest.raises(CommandFailedError, match=r"^it ended with exit code 3: last$") as caught:
         run_measured("it", python(script), tmp_path)
     assert (caught.value.code, caught.value.reason) == (3, "last")
 
 
-def test_a_signal_is_told(tmp_path: Path) -> None:
+def test_termination_by_a_signal_is_reported(tmp_path: Path) -> None:
     script = "import os; os.kill(os.getpid(), 9)"
     with pytest.raises(CommandFailedError, match=r"^it ended with signal 9"):
         run_measured("it", python(script), tmp_path)
 
 
-def test_a_command_that_is_none(tmp_path: Path) -> None:
+def test_a_nonexistent_command_fails(tmp_path: Path) -> None:
     with pytest.raises(CommandFailedError, match="nonesuch"):
         run_measured("it", [tmp_path / "nonesuch"], tmp_path)
 

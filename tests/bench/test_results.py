@@ -57,7 +57,7 @@ FINDINGS = Findings(
 )
 
 
-def test_ratios_are_of_medians_with_the_spread_of_rounds() -> None:
+def test_ratios_compare_medians_and_give_the_range_over_rounds() -> None:
     ours = FINDINGS.results[0]
     refscan, tar = FINDINGS.ratios(ours)
     assert refscan.peer == "refscan"
@@ -67,12 +67,12 @@ def test_ratios_are_of_medians_with_the_spread_of_rounds() -> None:
     assert (tar.peer, tar.seconds, tar.wall.median) == ("tar", None, 2.0)
 
 
-def test_a_peer_is_compared_with_what_did_the_same() -> None:
+def test_another_tool_is_compared_only_with_equivalent_runs() -> None:
     assert FINDINGS.ratios(FINDINGS.results[1]) == []
     assert FINDINGS.ratios(FINDINGS.results[2]) == []
 
 
-def test_json_and_back() -> None:
+def test_results_survive_a_json_round_trip() -> None:
     document = json.loads(json.dumps(FINDINGS.to_json_dict()))
     assert parse_findings(document) == FINDINGS
     first = document["results"][0]
@@ -102,7 +102,7 @@ Damage = Callable[[dict[str, Any]], object]
         lambda top: top["results"][0]["wall"].update(runs=[1, "2", 1]),
     ],
 )
-def test_what_is_no_result_is_refused(damage: Damage) -> None:
+def test_an_invalid_result_is_refused(damage: Damage) -> None:
     document = copy.deepcopy(json.loads(json.dumps(FINDINGS.to_json_dict())))
     damage(document)
     with pytest.raises(UsageError):
@@ -124,12 +124,12 @@ def test_the_chart_is_well_formed_and_names_what_it_shows() -> None:
     assert len(bars) == 1 + 5  # the ground, and one for each full backup
 
 
-def test_a_chart_of_nothing() -> None:
+def test_a_chart_can_be_drawn_without_results() -> None:
     empty = Findings("1", "2026", {}, 1, {}, (), (), ())
     ElementTree.fromstring(draw(empty))
 
 
-def test_tables_go_between_the_marks_of_a_page() -> None:
+def test_tables_are_inserted_between_the_markers_of_a_page() -> None:
     page = f"# Title\n\n{BEGIN}\nold\n{END}\nrest\n"
     once = put_into(page, FINDINGS)
     assert once.startswith(f"# Title\n\n{BEGIN}\n")
@@ -140,7 +140,7 @@ def test_tables_go_between_the_marks_of_a_page() -> None:
 
 
 @pytest.mark.parametrize("page", ["", BEGIN, f"{END}\n{BEGIN}\n"])
-def test_a_page_without_both_marks_has_no_place(page: str) -> None:
+def test_a_page_without_both_markers_cannot_take_a_table(page: str) -> None:
     assert parts(page) is None
 
 

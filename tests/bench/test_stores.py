@@ -73,7 +73,7 @@ def report(path: Path, repository: Path, *options: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("word", ["short", "long", "cold", "cold-long", "versions", "regions"])
-def test_versions_are_whole_transactions(word: str, tmp_path: Path) -> None:
+def test_versions_are_complete_transactions(word: str, tmp_path: Path) -> None:
     kind = BY_WORD[word]
     path = made(kind, tmp_path)
     long_values = dict(records(path, "default"))
@@ -116,7 +116,7 @@ def test_raw_pairs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "word", some("cold-long", "mixed", "regions", "raw", soak=("short", "long", "cold", "versions"))
 )
-def test_backups_of_it_are_whole(word: str, tmp_path: Path) -> None:
+def test_backups_of_a_generated_store_are_valid(word: str, tmp_path: Path) -> None:
     kind = BY_WORD[word]
     path = made(kind, tmp_path)
     repository = tmp_path / "repository"
@@ -143,7 +143,7 @@ def test_an_incremental_backup_leaves_the_lower_level_unread(tmp_path: Path) -> 
     assert not changes.skipped
 
 
-def test_files_are_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sst_files_are_split_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "_FILE_BYTES", 100_000)
     monkeypatch.setattr(stores, "_CHUNK_ROWS", 500)
     path = made(BY_WORD["short"], tmp_path)
@@ -161,7 +161,7 @@ def test_the_same_parameters_give_the_same_store(kind: StoreKind, tmp_path: Path
     assert hashes(made(kind, tmp_path / "a")) == hashes(made(kind, tmp_path / "b"))
 
 
-def test_the_smallest_store_has_a_row_a_region(tmp_path: Path) -> None:
+def test_the_smallest_store_has_one_row_per_region(tmp_path: Path) -> None:
     kind = BY_WORD["long"]
     assert kind.rows(1) == MIN_ROWS
     path = made(kind, tmp_path, MIN_ROWS)

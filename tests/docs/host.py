@@ -1,13 +1,13 @@
-"""The machine that the pages tell of, in a folder: a store, directories, a bucket, a cluster.
+"""Simulates the machine that the manual describes: a store, directories, a bucket, a cluster.
 
-what a page says            what it is here
+name in the manual          replacement in the tests
 /var/lib/tikv               a small store in which a TiDB has written the table shop.orders
 regions.json                its region map, in the folder that commands run in
-/mnt/tikv1, 2, 3            the stores of a dead cluster of three
+/mnt/tikv1, 2, 3            the stores of an offline cluster of three
 /backups                    a repository with the backup of last night
 /backups, /var, /srv ...    folders below the machine's own
 gcs://bucket/               a bucket of fake-gcs-server
-10.0.0.1:2379               the PD of a living cluster with nothing in it; 127.0.0.1:2379 of another
+10.0.0.1:2379               the PD of an empty running cluster; 127.0.0.1:2379 of another
 10.0.0.2:2379, :4000        the PD and the TiDB of a cluster in use, whose root has no password
 """
 

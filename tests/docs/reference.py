@@ -1,6 +1,7 @@
-"""Writes docs/reference.md from what the program says of itself: `make reference`.
+"""Generates docs/reference.md from the program's help output: `make reference`.
 
-All comes from `--help`, as a user gets it: nothing can be in the page that is not in the program.
+Everything comes from `--help` as a user sees it, so the page cannot describe anything that the
+program does not have.
 """
 
 from __future__ import annotations

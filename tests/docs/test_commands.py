@@ -1,4 +1,4 @@
-"""What README.md and docs/ say to type works: it is typed here."""
+"""Runs the commands in README.md and docs/, and checks that they work."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def shell_text(page: Path) -> str:
 
 
 @pytest.mark.parametrize("page", TOLD, ids=lambda page: page.name)
-def test_every_command_and_option_that_is_told_is_there(page: Path) -> None:
+def test_every_documented_command_and_option_exists(page: Path) -> None:
     for words in [*command_lines(shell_text(page)), *mentions(page.read_text("utf-8"))]:
         command, *arguments = words[1:]
         assert command in COMMANDS, words
@@ -47,7 +47,7 @@ def test_every_command_and_option_that_is_told_is_there(page: Path) -> None:
                 assert option in options_of(command), words
 
 
-def test_there_are_command_lines_to_look_at() -> None:
+def test_the_documentation_contains_command_lines() -> None:
     lines = [words for page in TOLD for words in command_lines(shell_text(page))]
     assert len(lines) > 50
     assert {words[1] for words in lines} == COMMANDS.keys()
@@ -63,7 +63,7 @@ def test_no_shell_block_is_overlooked(page: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("page", RUN, ids=lambda page: page.name)
-def test_what_a_page_says_to_type_works(page: Path, tmp_path: Path) -> None:
+def test_the_commands_on_a_page_work(page: Path, tmp_path: Path) -> None:
     with Host(tmp_path) as host:
         for block in blocks_of(page):
             if not block.why_not:

@@ -1,4 +1,4 @@
-"""What points to a page of the manual, or to a heading of one, finds it."""
+"""Tests that all references to pages and headings of the manual resolve."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def anchors_of(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_between_pages_hold(page: Path) -> None:
+def test_links_between_pages_resolve(page: Path) -> None:
     for path, anchor in _LINK.findall(_CODE.sub("", page.read_text("utf-8"))):
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), path
         assert not anchor or anchor in anchors_of(target), f"{path}#{anchor}"
 
 
-def test_pages_that_are_named_are_there() -> None:
+def test_referenced_pages_exist() -> None:
     files = [*PAGES, ROOT / "Makefile"]
     for folder in ("bkctl", "examples", "tests"):
         files += [path for path in (ROOT / folder).rglob("*") if path.suffix in {".py", ".yml", ""}]

@@ -1,4 +1,4 @@
-"""docs/reference.md says what the program says."""
+"""Tests that docs/reference.md matches the program's help output."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ def test_the_reference_is_up_to_date() -> None:
     assert PAGE.read_text("utf-8") == reference(), "run `make reference`"
 
 
-def test_the_reference_has_every_kind_of_thing() -> None:
+def test_the_reference_has_every_kind_of_entry() -> None:
     page = reference()
     for told in (
         "## bkctl prune\n",

@@ -1,4 +1,4 @@
-"""What a packaged bkctl is put through to see that all of it is there."""
+"""A smoke test that checks that a packaged bkctl is complete."""
 
 from __future__ import annotations
 

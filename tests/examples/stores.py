@@ -1,4 +1,4 @@
-"""Reads a store's families with nothing but rocksdict."""
+"""Reads a store's column families using only rocksdict."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The image's Dockerfile fits the project, and the image that is built by it works."""
+"""Tests that the Dockerfile matches the project, and that the image built from it works."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def copied() -> list[tuple[str, str]]:
     return pairs
 
 
-def test_every_step_is_an_instruction_and_all_begins_with_a_tagged_base() -> None:
+def test_the_dockerfile_has_valid_instructions_and_a_tagged_base_image() -> None:
     known = {"FROM", "RUN", "COPY", "ENV", "USER", "WORKDIR", "ENTRYPOINT"}
     assert {name for name, _ in STEPS} == known
     assert STEPS[0][0] == "FROM"
@@ -44,7 +44,7 @@ def test_every_step_is_an_instruction_and_all_begins_with_a_tagged_base() -> Non
         assert re.match(r"python:3\.\d+-slim-\w+( AS \w+)?$", base)
 
 
-def test_what_is_copied_is_there_and_let_through() -> None:
+def test_copied_paths_exist_and_are_allowed_by_dockerignore() -> None:
     ignored, *let_through = (IMAGE / "Dockerfile.dockerignore").read_text().split()
     assert ignored == "*"
     allowed = [rule[1:] for rule in let_through if rule.startswith("!")]

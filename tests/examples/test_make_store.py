@@ -1,4 +1,4 @@
-"""The sample program: what it says of its store is what the model finds in it."""
+"""Tests that the sample store generator reports the same contents as the reference model."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def counts(history: History, start_ts: int, end_ts: int) -> Counts:
     return Counts(expected.kvs, expected.bytes)
 
 
-def test_the_counts_told_are_those_of_the_model() -> None:
+def test_the_reported_counts_match_the_model() -> None:
     history = History()
     told = populate(history, 300, 3)
     assert told.full_at_mid == counts(history, 0, MID_TS)
@@ -34,7 +34,7 @@ def test_the_counts_told_are_those_of_the_model() -> None:
     assert history.blocking_locks(END_TS) == []
 
 
-def test_the_sample_has_something_of_everything() -> None:
+def test_the_sample_contains_every_kind_of_record() -> None:
     history = History()
     populate(history, 300, 3)
     kinds = {v.kind for versions in history.versions.values() for v in versions.values()}
@@ -53,7 +53,7 @@ def test_the_store_holds_the_history(sample_store: SampleStore) -> None:
     assert found.long_values == history.long_values
 
 
-def test_the_region_map_tiles_the_rows(sample_store: SampleStore) -> None:
+def test_the_region_map_covers_all_rows(sample_store: SampleStore) -> None:
     regions = pd.load(sample_store.region_map)
     assert len(regions) == 8
     assert [region.end_key for region in regions[:-1]] == [r.start_key for r in regions[1:]]
@@ -63,14 +63,14 @@ def test_the_region_map_tiles_the_rows(sample_store: SampleStore) -> None:
     assert all(any(low <= key < high for key in keys) for low, high in bounds)
 
 
-def test_a_locked_store_blocks_its_end_only() -> None:
+def test_a_lock_blocks_reads_at_the_end_timestamp_but_not_earlier() -> None:
     history = History()
     populate(history, 20, 1, is_locked=True)
     assert len(history.blocking_locks(END_TS)) == 1
     assert history.blocking_locks(MID_TS) == []
 
 
-def test_the_program_refuses_what_is_there(
+def test_the_program_refuses_an_existing_directory_and_too_few_rows(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "store").mkdir()
@@ -101,7 +101,7 @@ def test_the_program_prints_the_timestamps_and_counts(tmp_path: Path) -> None:
     assert done.stderr == ""
 
 
-def test_an_independent_reader_takes_the_store(sample_store: SampleStore) -> None:
+def test_an_independent_reader_accepts_the_store(sample_store: SampleStore) -> None:
     out = sample_store.path.parent / "refscan"
     out.mkdir()
     done = subprocess.run(
@@ -115,7 +115,7 @@ def test_an_independent_reader_takes_the_store(sample_store: SampleStore) -> Non
     assert found == [expected.kvs, expected.bytes, expected.crc64xor]
 
 
-def test_copies_are_writable_and_damage_is_where_it_is_asked_for(
+def test_copies_are_writable_and_corrupted_at_the_requested_position(
     sample_store: SampleStore,
     copy_store: Callable[[Path], Path],
     flip_bytes: Callable[[Path, int, int], None],

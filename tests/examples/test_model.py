@@ -88,7 +88,7 @@ def test_counts_follow_the_accounting_rule() -> None:
     assert expected.crc64xor == crc64(b"k" + b"x" * 256) ^ crc64(b"long")
 
 
-def test_a_missing_long_value_is_no_empty_one() -> None:
+def test_a_missing_default_cf_value_is_not_treated_as_empty() -> None:
     history = History()
     history.write_record(b"k", 5, b"P\x04")
     with pytest.raises(KeyError):
@@ -112,7 +112,9 @@ def test_unknown_fields_end_a_record() -> None:
         (MAX_TS, {"primary": b"other"}, True),
     ],
 )
-def test_which_puts_block(end_ts: int, options: dict[str, object], is_blocked: bool) -> None:
+def test_which_put_locks_block_a_read(
+    end_ts: int, options: dict[str, object], is_blocked: bool
+) -> None:
     history = History()
     arguments = {"primary": b"k", **options}
     History.must_prewrite_put(history, b"k", b"v", start_ts=5, ttl=7, **arguments)  # type: ignore[arg-type]

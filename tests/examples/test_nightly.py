@@ -1,4 +1,4 @@
-"""What lies ready in examples/nightly works: its commands, units, schedules, alerts."""
+"""Tests the commands, systemd units, schedules and alerts in examples/nightly."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def host(tmp_path: Path, sample_store: SampleStore) -> dict[str, str]:
 
 
 @pytest.mark.thorough
-def test_nights_and_a_week_of_the_script(host: dict[str, str], tmp_path: Path) -> None:
+def test_the_script_runs_its_nightly_and_weekly_tasks(host: dict[str, str], tmp_path: Path) -> None:
     for _night in range(2):
         done = run("/bin/sh", SCRIPT, env=host)
         assert done.returncode == 0, done.stderr
@@ -111,7 +111,9 @@ def test_nights_and_a_week_of_the_script(host: dict[str, str], tmp_path: Path) -
 
 
 @pytest.mark.thorough
-def test_a_dead_clients_lock_stops_no_night(host: dict[str, str], tmp_path: Path) -> None:
+def test_a_dead_clients_lock_does_not_stop_a_nightly_backup(
+    host: dict[str, str], tmp_path: Path
+) -> None:
     with Cluster(tmp_path / "cluster", stores=1) as cluster:
         start_ts = cluster.now() - HOUR
         cluster.commit(b"old", start_ts, start_ts + 1, b"value")
@@ -131,14 +133,16 @@ def test_a_dead_clients_lock_stops_no_night(host: dict[str, str], tmp_path: Path
 
 
 @pytest.mark.thorough
-def test_a_night_that_fails_is_logged_and_not_pruned(host: dict[str, str], tmp_path: Path) -> None:
+def test_a_failed_nightly_backup_is_logged_and_skips_pruning(
+    host: dict[str, str], tmp_path: Path
+) -> None:
     done = run("/bin/sh", SCRIPT, env=host | {"BKCTL_DB": "/nonexistent"})
     assert done.returncode == 2
     assert "failed, exit code 2" in (tmp_path / "logged").read_text()
     assert "removed" not in done.stdout
 
 
-def test_the_script_refuses_what_it_does_not_know() -> None:
+def test_the_script_refuses_unknown_arguments() -> None:
     done = run("/bin/sh", SCRIPT, "restore")
     assert (done.returncode, done.stdout) == (2, "")
     assert os.access(SCRIPT, os.X_OK)
@@ -161,7 +165,7 @@ def test_the_crontab_has_a_time_a_user_and_our_script() -> None:
         assert run("/bin/sh", "-n", "-c", command).returncode == 0
 
 
-def test_cron_takes_the_crontab(tmp_path: Path) -> None:
+def test_cron_accepts_the_crontab(tmp_path: Path) -> None:
     # A user's table has no column for the user.
     table = re.sub(r"^((?:\S+ ){5})root ", r"\1", (NIGHTLY / "crontab").read_text(), flags=re.M)
     (tmp_path / "table").write_text(table)
@@ -172,7 +176,7 @@ def test_cron_takes_the_crontab(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_systemd_takes_the_units(tmp_path: Path) -> None:
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     analyze = tool("systemd-analyze", "systemd")
     units = []
     for unit in sorted((*NIGHTLY.glob("*.service"), *NIGHTLY.glob("*.timer"))):
@@ -189,7 +193,7 @@ def test_systemd_takes_the_units(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.30"])
-def test_kubernetes_takes_the_objects(version: str) -> None:
+def test_kubernetes_accepts_the_objects(version: str) -> None:
     validate = pytest.importorskip(
         "kubernetes_validate", reason="kubernetes-validate is not installed"
     ).validate
@@ -199,7 +203,7 @@ def test_kubernetes_takes_the_objects(version: str) -> None:
         validate(each, version, strict=True)
 
 
-def test_the_cronjob_is_of_one_piece(tmp_path: Path) -> None:
+def test_the_cronjobs_volumes_and_paths_are_consistent(tmp_path: Path) -> None:
     secret, config, job = load_yaml(NIGHTLY / "kubernetes.yaml")
     pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
@@ -228,7 +232,7 @@ def rules() -> list[dict[str, Any]]:
     return [rule for group in document["groups"] for rule in group["rules"]]
 
 
-def test_alerts_use_only_metrics_that_there_are() -> None:
+def test_alerts_use_only_existing_metrics() -> None:
     for rule in rules():
         used = set(re.findall(r"\bbkctl_\w+", str(rule)))
         assert used, rule["alert"]
@@ -241,7 +245,7 @@ def test_alerts_use_only_metrics_that_there_are() -> None:
     assert tried == {rule["alert"] for rule in rules()}
 
 
-def test_promtool_takes_the_alerts_and_finds_them_right() -> None:
+def test_promtool_accepts_the_alerts_and_their_tests_pass() -> None:
     promtool = tool("promtool", "prometheus")
     for command in (["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]):
         done = run(promtool, *command, cwd=NIGHTLY)

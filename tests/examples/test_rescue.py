@@ -1,4 +1,4 @@
-"""The single file for hosts without a network: which machines it is for, and that it works."""
+"""Tests which platforms the single-file build for offline hosts supports, and that it works."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.examples.packaged import there_and_back
 from tests.support.oracles import ROOT
 
 
-def test_platforms_say_what_this_interpreter_says_of_itself() -> None:
+def test_the_platform_definitions_match_this_interpreter() -> None:
     here = {name: str(value) for name, value in default_environment().items()}
     told = platform(sys.version_info.minor, here["platform_machine"])
     exact = {"python_full_version", "implementation_version"}
@@ -29,7 +29,7 @@ def test_platforms_say_what_this_interpreter_says_of_itself() -> None:
     assert {f"cp3{sys.version_info.minor}-none-any", "py3-none-any"} <= set(told["compatible_tags"])
 
 
-def test_it_is_made_for_every_python_that_the_project_names() -> None:
+def test_it_is_built_for_every_supported_python_version() -> None:
     named = metadata.metadata("bkctl").get_all("Classifier") or []
     minors = [text.rpartition("3.")[2] for text in named if "Python :: 3." in text]
     assert set(map(int, minors)) <= set(MINORS)

@@ -1,4 +1,4 @@
-"""The sample stores: their bytes are those of the formats, and the model tells what is in them."""
+"""Tests that the sample stores use TiKV's on-disk formats and match the reference model."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def versioned(ts: int) -> bytes:
     return LOCK_KEY + (0xFFFFFFFFFFFFFFFF - ts).to_bytes(8, "big")
 
 
-def test_a_short_put_lives_in_its_write_record(tmp_path: Path) -> None:
+def test_a_short_value_is_stored_in_its_write_record(tmp_path: Path) -> None:
     def build(store: TikvStore) -> None:
         store.must_prewrite_put(b"k", b"abc", b"k", 5)
         store.must_commit(b"k", 5, 6)
@@ -91,7 +91,7 @@ def test_an_overlapped_rollback_is_fenced_by_the_nearest_newer_version(tmp_path:
     assert records[versioned(2)] == b"D\x01RF" + (4).to_bytes(8, "big")
 
 
-def test_a_long_value_lives_in_default(tmp_path: Path) -> None:
+def test_a_long_value_is_stored_in_the_default_cf(tmp_path: Path) -> None:
     def build(store: TikvStore) -> None:
         store.must_prewrite_put(b"k", b"v" * 256, b"k", 7)
         store.must_commit(b"k", 7, 8)
@@ -177,7 +177,7 @@ def test_raw_pairs_have_nothing_but_their_prefix(tmp_path: Path) -> None:
     assert read_family(tmp_path / "s", "write") == {b"z": b""}
 
 
-def test_a_store_knows_itself(tmp_path: Path) -> None:
+def test_a_store_records_its_identity(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "s", store_id=9, api_version=1):
         pass
     value = read_family(tmp_path / "s", "default")[b"\x01\x01"]
@@ -220,7 +220,7 @@ def test_a_closed_store_holds_only_rocksdbs_files(tmp_path: Path) -> None:
     }
 
 
-def test_a_reopened_store_goes_on(tmp_path: Path) -> None:
+def test_a_reopened_store_can_be_written_to(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "s") as store:
         store.must_prewrite_put(b"k", b"abc", b"k", 5)
     with TikvStore(tmp_path / "s") as store:
@@ -228,7 +228,7 @@ def test_a_reopened_store_goes_on(tmp_path: Path) -> None:
     assert read_family(tmp_path / "s", "write") == {versioned(6): b"P\x05v\x03abc"}
 
 
-def test_a_killed_store_keeps_what_its_log_has(tmp_path: Path) -> None:
+def test_a_killed_store_keeps_the_writes_in_its_wal(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from examples.tikv_store import TikvStore\n"
         "store = TikvStore(Path(sys.argv[1]))\n"

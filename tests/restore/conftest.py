@@ -1,4 +1,4 @@
-"""What these tests share."""
+"""Shared fixtures for the restore tests."""
 
 from __future__ import annotations
 

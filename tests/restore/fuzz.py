@@ -1,10 +1,10 @@
-"""Restores backups of mutated files whose hashes are right.
+"""Fuzzes restores with backups whose files are mutated but have matching hashes.
 
     OPENBLAS_NUM_THREADS=1 python -m tests.restore.fuzz FIRST_SEED COUNT
 
-Run by itself, as a process of one thread, each restore is quick. What is printed is how many ended
-how, as JSON. Each must end in a store that holds what the files say, or in an error that names the
-file that is at fault; anything else ends the run with a traceback.
+Restores are fast when this runs as its own single-threaded process. The number of restores per
+outcome is printed as JSON. Each restore must produce a store with the files' contents, or an error
+that names the faulty file. Any other outcome ends the run with a traceback.
 """
 
 from __future__ import annotations

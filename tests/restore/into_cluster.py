@@ -1,6 +1,6 @@
-"""Restores into the stand-in's clusters, drawn by chance: what goes wrong, when, and where.
+"""Runs restores into mock clusters, with randomly chosen faults at random times and places.
 
-python -m tests.restore.into_cluster ROUNDS [SEED]      many rounds, each told if it fails
+python -m tests.restore.into_cluster ROUNDS [SEED]      runs many rounds and reports failures
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""`bkctl restore`, killed at a moment of its own choice.
+"""Runs `bkctl restore` and kills it at a chosen file operation.
 
     python -m tests.restore.killed MOMENT restore ARGUMENT...
 
-Moments are counted over what the run and its helpers do with files beside the target: open, link,
-rename, remove them, make folders, look for the function that exchanges two. At number MOMENT the
-run is killed; a run that comes to its end says on stderr how many there were. No file is linked to
-the repository: all are fetched, as if that were elsewhere.
+The file operations that the restore and its subprocesses perform next to the target are counted:
+open, link, rename, remove, mkdir, and the lookup of the function that exchanges two directories.
+The restore is killed at operation number MOMENT. If it finishes first, it prints the number of
+operations to stderr. All files are fetched rather than hard-linked, as if the repository were
+remote.
 """
 
 from __future__ import annotations

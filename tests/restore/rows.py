@@ -1,4 +1,4 @@
-"""What a restored directory shows, read with RocksDB alone."""
+"""Reads the visible data of a restored directory, using only RocksDB."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The whole round by commands, against servers that speak GCS, S3 and Azure, and through faults.
+"""Tests the full backup cycle against GCS, S3 and Azure test servers, with and without faults.
 
-backup, list, show, verify, an incremental, restore: what comes back has the oracle's sums.
+The cycle is backup, list, show, verify, incremental backup and restore. The restored data must have
+the expected checksums.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ QUIET = ("--progress", "none")
 
 
 @pytest.mark.parametrize("kind", ["gcs", "s3"])
-def test_a_key_takes_few_requests(
+def test_reading_one_key_takes_few_requests(
     kind: str, endpoints: dict[str, str], sample_store: SampleStore, tmp_path: Path
 ) -> None:
     with FaultProxy(endpoints[kind]).running() as proxy:
@@ -174,7 +175,9 @@ def test_a_key_takes_few_requests(
         ),
     ),
 )
-def test_the_round_is_exact(kind: str, name: str, endpoints: Endpoints, tmp_path: Path) -> None:
+def test_the_backup_and_restore_cycle_is_exact(
+    kind: str, name: str, endpoints: Endpoints, tmp_path: Path
+) -> None:
     store = require_shared() / "stores" / name
     url = url_of(kind, endpoints[kind], tmp_path.name)
     Round(store, url, url, tmp_path).run()
@@ -212,7 +215,9 @@ def is_content(request: Request) -> bool:
 
 
 @pytest.mark.parametrize("kind", some("s3", soak=("gcs", "azblob")))
-def test_the_round_is_exact_through_faults(kind: str, endpoints: Endpoints, tmp_path: Path) -> None:
+def test_the_backup_and_restore_cycle_is_exact_despite_faults(
+    kind: str, endpoints: Endpoints, tmp_path: Path
+) -> None:
     proxy, made = faulty_round(kind, endpoints[kind], 7, tmp_path)
     assert sum(proxy.faults.values()) > 10
     assert proxy.faults[Fault.STALL] == 2

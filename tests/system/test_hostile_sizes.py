@@ -1,4 +1,4 @@
-"""Descriptions made to fill the memory: a few bytes of them were a hundred once they were read."""
+"""Tests that backup metadata crafted to expand in memory is read with bounded memory."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def field(number: int, content: bytes) -> bytes:
         soak=(("unknown", "{}"), ("skipped", '{"region_id":1,"reason":""}')),
     ),
 )
-def test_a_list_takes_no_more_for_a_large_report(
+def test_list_needs_no_more_memory_for_a_large_report(
     storage: LocalStorage, usual: int, member: str, entry: str
 ) -> None:
     publish(storage, Path(storage.url.removeprefix("local://")).parent, "large", 0, 100)
@@ -111,7 +111,9 @@ def test_a_list_takes_no_more_for_a_large_report(
     assert ended.peak < usual + 20
 
 
-def test_a_list_takes_no_more_for_raw_ranges_without_end(storage: LocalStorage, usual: int) -> None:
+def test_list_needs_no_more_memory_for_very_many_raw_ranges(
+    storage: LocalStorage, usual: int
+) -> None:
     claim(storage, "large", 0, 100)
     put(storage, "large/backupmeta", (field(9, b"") * 10_000 for _ in range(200)))
     ended = measured("list", "--storage", storage.url)
@@ -121,7 +123,7 @@ def test_a_list_takes_no_more_for_raw_ranges_without_end(storage: LocalStorage, 
     assert ended.peak < usual + 30
 
 
-def test_a_list_counts_very_many_files_without_holding_them(
+def test_list_counts_very_many_files_without_keeping_them_in_memory(
     storage: LocalStorage, usual: int
 ) -> None:
     claim(storage, "large", 0, 100)
@@ -133,7 +135,7 @@ def test_a_list_counts_very_many_files_without_holding_them(
 
 
 @pytest.mark.parametrize("command", some("verify", soak=("restore", "show")))
-def test_names_of_files_that_are_not_there_fill_no_memory(
+def test_names_of_missing_files_do_not_fill_memory(
     command: str, storage: LocalStorage, usual: int, tmp_path: Path
 ) -> None:
     claim(storage, "large", 0, 200)

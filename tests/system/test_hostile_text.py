@@ -1,4 +1,4 @@
-"""Names and words out of stores, backups, files and options never reach a terminal as they are."""
+"""Tests that text from stores, backups, files and options is escaped before it is printed."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def rewrite(path: Path, **changes: Any) -> None:
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
 
 
-def test_a_report_s_words(made: Path) -> None:
+def test_text_in_a_report_is_escaped(made: Path) -> None:
     error = {"region_id": 1, "start_key": "", "end_key": "", "kind": HOSTILE, "message": HOSTILE}
     rewrite(
         made / "b" / "report.json",
@@ -70,7 +70,7 @@ def test_a_report_s_words(made: Path) -> None:
     assert_said("show", "b", "--storage", made)
 
 
-def test_a_backup_s_description(made: Path) -> None:
+def test_text_in_backupmeta_is_escaped(made: Path) -> None:
     path = made / "b" / "backupmeta"
     meta = decode_meta(path.read_bytes(), "b")
     files = (structs.replace(meta.files[0], cf=f"write{HOSTILE}"), *meta.files[1:])
@@ -81,14 +81,14 @@ def test_a_backup_s_description(made: Path) -> None:
     assert_said("list", "--storage", made, says="b")
 
 
-def test_who_claims_to_have_begun_a_backup(made: Path) -> None:
+def test_the_owner_of_an_unfinished_backup_is_escaped(made: Path) -> None:
     (made / "b" / "backupmeta").unlink()
     rewrite(made / "b" / "backup.lock", host=HOSTILE, command=HOSTILE, started_at=HOSTILE)
     for args in (["show", "b"], ["list"], ["prune", "--keep-last", "1", "--dry-run"]):
         assert_said(*args, "--storage", made, says="b")
 
 
-def test_an_sst_file_s_properties(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sst_file_properties_are_escaped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     finish = TableBuilder.finish
 
     def finish_noted(self: TableBuilder, noted: dict[str, bytes]) -> list[bytes]:
@@ -101,7 +101,7 @@ def test_an_sst_file_s_properties(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert_said("show", "b", "--storage", made.repository)
 
 
-def test_names_of_objects_and_folders(made: Path) -> None:
+def test_object_and_directory_names_are_escaped(made: Path) -> None:
     for name in (HOSTILE, os.fsdecode(b"owned \xff")):
         (made / name).mkdir()
         (made / "b" / name).write_bytes(b"")
@@ -109,7 +109,7 @@ def test_names_of_objects_and_folders(made: Path) -> None:
         assert_said(*args, "--storage", made, codes=(0, code), says="b")
 
 
-def test_keys_of_a_configuration_file(made: Path, tmp_path: Path) -> None:
+def test_configuration_file_keys_are_escaped(made: Path, tmp_path: Path) -> None:
     for number, line in enumerate(
         (f"{json.dumps(HOSTILE)} = 1", f"[{json.dumps(HOSTILE)}]", f"jobs = {HOSTILE}")
     ):
@@ -123,7 +123,7 @@ def test_keys_of_a_configuration_file(made: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", ["--db", "--config", "--work-dir", "--region-map", "--wal-dir"])
-def test_paths_that_are_given(option: str, sample_store: SampleStore, tmp_path: Path) -> None:
+def test_path_arguments_are_escaped(option: str, sample_store: SampleStore, tmp_path: Path) -> None:
     path = tmp_path / HOSTILE
     given = {"--db": sample_store.path, "--region-map": "none"} | {option: path}
     args = [arg for pair in given.items() for arg in pair]
@@ -134,7 +134,7 @@ def test_paths_that_are_given(option: str, sample_store: SampleStore, tmp_path: 
     assert_printable(outcome.stderr)
 
 
-def test_a_store_at_a_path_of_any_bytes(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_a_store_path_may_contain_any_bytes(sample_store: SampleStore, tmp_path: Path) -> None:
     path = tmp_path / os.fsdecode(b"owned \xff\x1b[2J")
     sample_store.path.rename(path)
     (victim,) = sorted(path.glob("*.sst"))[:1]
@@ -151,13 +151,13 @@ def test_a_store_at_a_path_of_any_bytes(sample_store: SampleStore, tmp_path: Pat
     assert rb"owned \xff\x1b[2J" in done.stderr
 
 
-def test_where_a_restore_goes(made: Path, tmp_path: Path) -> None:
+def test_the_restore_target_path_is_escaped(made: Path, tmp_path: Path) -> None:
     assert_said("restore", "b", "--storage", made, "--to", tmp_path / HOSTILE, codes=(0, 2))
     (tmp_path / f"x{HOSTILE}").write_bytes(b"")
     assert_said("restore", "b", "--storage", made, "--to", tmp_path / f"x{HOSTILE}", codes=(2,))
 
 
-def test_on_a_terminal_styles_are_the_page_s_own(made: Path) -> None:
+def test_only_bkctls_own_style_codes_reach_a_terminal(made: Path) -> None:
     rewrite(made / "b" / "report.json", merged_from=[f"\x1b[1m\x1b[0m{HOSTILE}"])
     leader, follower = os.openpty()
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""A month of nights: what cron runs, on a store that changes, and any kept day comes back."""
+"""Simulates a month of scheduled backups of a changing store, and restores the retained days."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def keys_of(entries: list[Entry]) -> list[tuple[bytes, int]]:
     return [(entry[0], entry[1]) for entry in entries]
 
 
-def test_nights_of_cron(tmp_path: Path) -> None:
+def test_a_month_of_scheduled_backups_can_be_restored(tmp_path: Path) -> None:
     rng, history, repository = random.Random(30), History(), tmp_path / "repository"
     sizes: list[int] = []
     kinds: list[str] = []

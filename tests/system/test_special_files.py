@@ -1,4 +1,4 @@
-"""Small files that are devices, pipes, directories or huge: refused at once, whoever reads them."""
+"""Tests that devices, pipes, directories and huge files are refused in place of small files."""
 
 from __future__ import annotations
 
@@ -69,7 +69,9 @@ def each_with_another_kind(names: tuple[str, ...]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("file", "kind"), each_with_another_kind(FILES))
-def test_files_of_a_store(file: str, kind: str, sample_store: SampleStore) -> None:
+def test_special_files_in_a_store_are_refused(
+    file: str, kind: str, sample_store: SampleStore
+) -> None:
     found = sorted(sample_store.path.glob(f"{file}*"))
     path = found[-1] if found else sample_store.path / file
     says = replace(path, kind)
@@ -89,7 +91,7 @@ def test_an_sst_file_and_the_lock_of_a_store(kind: str, sample_store: SampleStor
 
 
 @pytest.mark.parametrize("kind", some("pipe", soak=("zero", "sparse", "directory")))
-def test_an_identity_is_not_read(kind: str, sample_store: SampleStore) -> None:
+def test_the_identity_file_is_not_read(kind: str, sample_store: SampleStore) -> None:
     replace(sample_store.path / "IDENTITY", kind)
     done = subprocess.run(
         [
@@ -103,7 +105,7 @@ def test_an_identity_is_not_read(kind: str, sample_store: SampleStore) -> None:
 
 
 @pytest.mark.parametrize(("option", "kind"), each_with_another_kind(OPTIONS))
-def test_files_that_options_name(
+def test_special_files_named_by_options_are_refused(
     option: str, kind: str, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     path = tmp_path / "named"
@@ -133,7 +135,7 @@ def test_files_that_options_name(
 
 
 @pytest.mark.parametrize("kind", some("pipe", soak=("zero", "sparse", "directory")))
-def test_a_configuration_that_nobody_named(kind: str, tmp_path: Path) -> None:
+def test_a_special_file_as_the_default_configuration_is_refused(kind: str, tmp_path: Path) -> None:
     says = replace(tmp_path / "bkctl.toml", kind)
     done = subprocess.run(
         [sys.executable, "-m", "bkctl", "tso"],
@@ -146,7 +148,7 @@ def test_a_configuration_that_nobody_named(kind: str, tmp_path: Path) -> None:
     assert says in done.stderr
 
 
-def test_no_configuration_is_dev_null(tmp_path: Path) -> None:
+def test_config_dev_null_disables_the_configuration_file(tmp_path: Path) -> None:
     (tmp_path / "bkctl.toml").write_text("no-such-option = 1")
     done = subprocess.run(
         [sys.executable, "-m", "bkctl", "tso", "--config", os.devnull],

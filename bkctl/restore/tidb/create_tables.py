@@ -97,9 +97,9 @@ class NewTables:
             if _folded(each.new_name) in existing:
                 old, new = ".".join(each.old_name), f"{each.display_name}_old"
                 raise UsageError(
-                    f"{each.display_name} is in the cluster already, and the restore does not overwrite "
-                    f"tables. Restore it under another name with --rename {old}={new}, or drop it "
-                    "first"
+                    f"{each.display_name} is in the cluster already, and the restore does not "
+                    f"overwrite tables. Restore it under another name with --rename {old}={new}, "
+                    "or drop it first"
                 )
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:

@@ -1,4 +1,4 @@
-"""Files of a backup: what is sound passes, and what a backup may not hold is told with its key."""
+"""Tests that valid backup files pass, and that invalid records are reported with their keys."""
 
 from __future__ import annotations
 
@@ -48,24 +48,24 @@ def told(made: MadeBackup, **options: Any) -> list[str]:
     return [str(finding) for finding in made.check(**options)]
 
 
-def test_a_sound_pair_has_nothing_wrong(made: MadeBackup) -> None:
+def test_a_valid_file_pair_has_no_findings(made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10), put(b"b", 10, None), put(b"c", 100, b"")])
     made.add("default", [(versioned_key(b"b", 5), LONG)])
     assert told(made) == []
 
 
-def test_many_records_of_all_lengths_are_counted_as_one_by_one(made: MadeBackup) -> None:
+def test_batched_counts_of_mixed_length_records_match_individual_counts(made: MadeBackup) -> None:
     keys = sorted({bytes([i % 7]) * (i % 40) + i.to_bytes(2, "big") for i in range(5000)})
     made.add("write", [put(key, 10 + i % 90, bytes(i % 250)) for i, key in enumerate(keys)])
     assert told(made) == []
 
 
-def test_imported_data_has_equal_timestamps_and_is_sound(made: MadeBackup) -> None:
+def test_imported_data_with_equal_timestamps_is_valid(made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10, start_ts=10)])
     assert told(made) == []
 
 
-def test_records_with_fields_of_newer_stores_are_sound(made: MadeBackup) -> None:
+def test_records_with_fields_of_newer_tikv_versions_are_valid(made: MadeBackup) -> None:
     later_fence = b"F" + (101).to_bytes(8, "big")
     values = [write_record(b"P", 5, b"v") + tail for tail in (b"R", later_fence, b"?1234")]
     made.add("write", [(versioned_key(b"%d" % i, 10), value) for i, value in enumerate(values)])
@@ -109,7 +109,7 @@ UNCOUNTED = {"total_kvs": 0, "total_bytes": 0, "crc64xor": 0}
     [case[1:] for case in WRONG_RECORDS],
     ids=[case[0] for case in WRONG_RECORDS],
 )
-def test_a_record_that_no_snapshot_holds_is_told_with_its_place(
+def test_a_record_that_is_invalid_in_a_backup_is_reported_with_its_position(
     records: list[Record], what: str, made: MadeBackup
 ) -> None:
     sound = [put(b"%05d" % i, 10) for i in range(3000)]
@@ -121,7 +121,7 @@ def test_a_record_that_no_snapshot_holds_is_told_with_its_place(
     assert found[0].offset is not None
 
 
-def test_each_wrong_record_is_told_once_at_its_block(made: MadeBackup) -> None:
+def test_each_invalid_record_is_reported_once_at_its_block(made: MadeBackup) -> None:
     late = {7, 1500, 1501, 2999}
     value = bytes(200)
     made.add(
@@ -138,7 +138,7 @@ def test_each_wrong_record_is_told_once_at_its_block(made: MadeBackup) -> None:
     assert offsets[0] == 0 < offsets[1] < offsets[3]
 
 
-def test_a_file_of_nothing_but_wrong_records_ends_in_a_bounded_list(made: MadeBackup) -> None:
+def test_findings_are_capped_for_a_file_with_only_invalid_records(made: MadeBackup) -> None:
     made.add("write", [put(b"%05d" % i, 101) for i in range(5000)], **UNCOUNTED)
     assert len(made.check()) == 1000
 
@@ -176,9 +176,7 @@ def test_keys_outside_the_files_range_are_found(
         ({"crc64xor": 1}, f"has crc64xor {CRC:016x}, backupmeta says 0000000000000001"),
     ],
 )
-def test_counts_are_those_that_are_claimed(
-    claims: dict[str, int], what: str, made: MadeBackup
-) -> None:
+def test_counts_must_match_backupmeta(claims: dict[str, int], what: str, made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10), put(b"b", 10)], **claims)
     assert what in [finding.what for finding in made.check()]
 
@@ -224,7 +222,9 @@ def test_values_without_any_file_are_missing_from_the_backup(made: MadeBackup) -
 
 
 @pytest.mark.parametrize("damaged", [0, 1])
-def test_what_a_damaged_block_held_is_not_missed_elsewhere(damaged: int, made: MadeBackup) -> None:
+def test_records_of_a_corrupt_block_are_not_also_reported_as_missing(
+    damaged: int, made: MadeBackup
+) -> None:
     keys = [b"%05d" % i for i in range(2000)]
     lost = keys[1900]
     made.add("write", [put(key, 10, None) for key in keys if damaged or key != lost])
@@ -247,7 +247,7 @@ def test_what_a_damaged_block_held_is_not_missed_elsewhere(damaged: int, made: M
     assert "SHA-256" in found[1]
 
 
-def test_an_encrypted_file_is_told_and_the_others_are_checked(made: MadeBackup) -> None:
+def test_an_encrypted_file_is_reported_and_the_others_are_checked(made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10, None)], cipher_iv=b"0" * 16)
     made.add("default", [(versioned_key(b"a", 6), LONG)], total_kvs=7, total_bytes=0, crc64xor=0)
     found = told(made)
@@ -257,7 +257,7 @@ def test_an_encrypted_file_is_told_and_the_others_are_checked(made: MadeBackup) 
 
 
 @pytest.mark.parametrize("deep", [False, True])
-def test_other_bytes_than_those_that_were_written_are_found(deep: bool, made: MadeBackup) -> None:
+def test_modified_file_contents_are_found(deep: bool, made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10)], sha256=b"x" * 32)
     made.add("write", [put(b"m", 10)], sha256=b"", start_key=b"m")
     made.add("write", [put(b"n", 10)], name="gone.sst", start_key=b"n")
@@ -269,7 +269,9 @@ def test_other_bytes_than_those_that_were_written_are_found(deep: bool, made: Ma
     ]
 
 
-def test_a_family_that_no_transactional_backup_has_is_told(made: MadeBackup) -> None:
+def test_a_column_family_that_is_invalid_in_a_transactional_backup_is_reported(
+    made: MadeBackup,
+) -> None:
     made.add("lock", [put(b"a", 10)])
     assert "column family 'lock' is not valid in a transactional backup" in told(made)[0]
 
@@ -282,7 +284,7 @@ def test_two_files_of_a_family_over_one_range_are_both_checked(made: MadeBackup)
     assert told(made) == []
 
 
-def test_a_check_can_be_broken_off(made: MadeBackup) -> None:
+def test_a_check_can_be_cancelled(made: MadeBackup) -> None:
     made.add("write", [put(b"%05d" % i, 10) for i in range(5000)])
     seen = 0
 
@@ -296,7 +298,7 @@ def test_a_check_can_be_broken_off(made: MadeBackup) -> None:
     assert 1024 <= seen < 2048
 
 
-def test_the_real_backup_of_a_cluster_is_whole() -> None:
+def test_a_real_cluster_backup_is_valid() -> None:
     shared = require_shared()
     files = list(files_of(shared, "br-raw-v5.2.1"))
     backup_dir = existing(shared, "br-raw-v5.2.1")
@@ -338,7 +340,7 @@ def flipped(path: Path, rng: random.Random) -> Iterator[None]:
 
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(reads=st.lists(st.tuples(st.integers(0, 5000), st.integers(1, 3000)), max_size=20))
-def test_a_hash_on_the_way_is_the_files_in_whatever_order_it_is_read(
+def test_the_hashing_reader_gives_the_files_hash_for_any_read_order(
     reads: list[tuple[int, int]], tmp_path: Path
 ) -> None:
     content = random.Random(3).randbytes(5000)

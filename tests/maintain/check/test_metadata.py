@@ -1,4 +1,4 @@
-"""A backup's description: whatever in it, beside it or missing from it is wrong is found."""
+"""Tests that problems in a backup's backupmeta, report and file listing are found."""
 
 from __future__ import annotations
 
@@ -71,13 +71,13 @@ def test_a_backup_just_taken_has_nothing_wrong(taken: Path) -> None:
     assert check_all(taken.parent, "b") == []
 
 
-def test_a_backup_of_br_is_whole_without_report_and_lock() -> None:
+def test_a_br_backup_is_valid_without_report_and_lock_file() -> None:
     description = check_metadata(existing(require_shared(), "br-raw-v5.2.1"))
     assert description.findings == ()
     assert description.report is None
 
 
-def test_what_is_no_backup_is_a_usage_error(made: MadeBackup) -> None:
+def test_a_directory_that_is_not_a_backup_is_a_usage_error(made: MadeBackup) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         check_metadata(existing(made.repository, "none"))
     made.add("write", [put(b"a", 10)])
@@ -85,7 +85,7 @@ def test_what_is_no_backup_is_a_usage_error(made: MadeBackup) -> None:
         check_metadata(made.backup_dir)
 
 
-def test_missing_unknown_and_cut_files_are_each_named(taken: Path) -> None:
+def test_missing_unknown_and_truncated_files_are_each_named(taken: Path) -> None:
     names = sorted(path.name for path in taken.glob("*.sst"))
     (taken / names[0]).unlink()
     size = (taken / names[1]).stat().st_size
@@ -142,7 +142,7 @@ def test_without_its_hash_backupmeta_is_compared_with_files_and_report(taken: Pa
             assert position in unseen
 
 
-def test_bytes_that_mean_nothing_are_found_without_a_report(taken: Path) -> None:
+def test_extra_bytes_in_backupmeta_are_found_without_a_report(taken: Path) -> None:
     (taken / "report.json").unlink()
     assert told(of(taken)) == []
     with (taken / "backupmeta").open("ab") as file:
@@ -163,7 +163,7 @@ def test_a_report_that_cannot_be_read_is_damage(taken: Path) -> None:
     assert told(of(taken)) == ["report.json: not readable as JSON; the report is corrupt"]
 
 
-def test_figures_that_the_report_contradicts_are_all_told(taken: Path) -> None:
+def test_all_statistics_that_contradict_the_report_are_reported(taken: Path) -> None:
     forget_hash(taken)
     change_meta(
         taken, lambda meta: replace(meta, cluster_id=9, end_version=END + 1, files=meta.files[1:])
@@ -190,7 +190,7 @@ def test_a_report_of_a_run_that_failed_contradicts_a_backup(taken: Path) -> None
         ([(b"a", b"b"), (b"a", b"b")], [1]),
     ],
 )
-def test_files_of_one_family_do_not_overlap(
+def test_files_of_one_column_family_must_not_overlap(
     ranges: list[tuple[bytes, bytes]], overlapping: list[int], made: MadeBackup
 ) -> None:
     for start_key, end_key in ranges:
@@ -200,7 +200,7 @@ def test_files_of_one_family_do_not_overlap(
     assert [text.split(":")[0] for text in findings] == [made.files[i].name for i in overlapping]
 
 
-def test_files_keep_to_the_backups_window_and_ranges(tmp_path: Path) -> None:
+def test_files_must_be_within_the_backups_time_and_key_ranges(tmp_path: Path) -> None:
     made = MadeBackup(tmp_path, start_version=10)
     made.add("write", [put(b"a", 20)], start_version=9, end_key=b"b")
     made.add("write", [put(b"c", 20)], start_key=b"c", end_key=b"b")
@@ -213,7 +213,7 @@ def test_files_keep_to_the_backups_window_and_ranges(tmp_path: Path) -> None:
     ]
 
 
-def test_raw_files_lie_in_the_backups_ranges(tmp_path: Path) -> None:
+def test_raw_files_must_be_within_the_backups_key_ranges(tmp_path: Path) -> None:
     ranges = (RawRange(b"a", b"c", "default"),)
     made = MadeBackup(tmp_path, is_raw_kv=True, raw_ranges=ranges)
     made.add("default", [(b"za", b"v")], start_key=b"a", end_key=b"b")

@@ -1,4 +1,4 @@
-"""Chains of backups to compare with a store that goes on being written to and collected."""
+"""Builds backup chains to compare with a store that keeps receiving writes and running GC."""
 
 from __future__ import annotations
 

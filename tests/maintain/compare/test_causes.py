@@ -1,4 +1,4 @@
-"""Versions that a store has of keys, looked up in order, few of many or nearly all."""
+"""Tests looking up a store's MVCC versions of keys in order, for sparse and dense key sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Comparing with a store: what a backup lacks, has too much or has otherwise is named by key."""
+"""Tests that comparing a backup with a store reports each missing, extra or different key."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def commit(store: TikvStore, raw_key: bytes, value: bytes = b"v", at: int = 10) 
     store.must_commit(raw_key, at - 5, at)
 
 
-def test_a_backup_of_what_the_store_has_does_not_differ(store: TikvStore, made: MadeBackup) -> None:
+def test_a_backup_that_matches_the_store_has_no_differences(
+    store: TikvStore, made: MadeBackup
+) -> None:
     commit(store, b"a")
     commit(store, b"b", LONG)
     commit(store, b"c", at=110)  # later than the backup
@@ -79,7 +81,9 @@ def test_a_backup_of_what_the_store_has_does_not_differ(store: TikvStore, made: 
     assert compare(store, made) == Comparison(0, ())
 
 
-def test_each_way_to_differ_is_told_once_by_key(store: TikvStore, made: MadeBackup) -> None:
+def test_each_kind_of_difference_is_reported_once_per_key(
+    store: TikvStore, made: MadeBackup
+) -> None:
     for raw_key, value in ((b"a", b"v"), (b"c", b"old"), (b"d", b"v"), (b"e", LONG), (b"f", LONG)):
         commit(store, raw_key, value)
     made.add(
@@ -109,7 +113,9 @@ def test_each_way_to_differ_is_told_once_by_key(store: TikvStore, made: MadeBack
     )
 
 
-def test_a_record_that_was_marked_since_is_the_same(store: TikvStore, made: MadeBackup) -> None:
+def test_a_record_flagged_after_the_backup_is_not_a_difference(
+    store: TikvStore, made: MadeBackup
+) -> None:
     fence = b"F" + (0).to_bytes(8, "big")
     store.write_record(b"a", 10, b"P" + encode_uvarint(5) + b"v\x01v" + b"R" + fence)
     made.add("write", [put(b"a", 10)])
@@ -135,13 +141,15 @@ def test_a_range_without_a_file_is_compared_too(store: TikvStore, made: MadeBack
     assert found.first == (KeyDifference(b"b", NOT_IN_BACKUP),)
 
 
-def test_only_the_segments_part_of_a_file_is_compared(store: TikvStore, made: MadeBackup) -> None:
+def test_only_the_requested_key_range_of_a_file_is_compared(
+    store: TikvStore, made: MadeBackup
+) -> None:
     commit(store, b"b")
     made.add("write", [put(key, 10) for key in (b"a", b"b", b"c")])
     assert compare(store, made, segment=ComparedRange(b"b", b"c", tuple(made.files))).total == 0
 
 
-def test_raw_pairs_are_compared_by_family(store: TikvStore, tmp_path: Path) -> None:
+def test_rawkv_data_is_compared_per_column_family(store: TikvStore, tmp_path: Path) -> None:
     made = MadeBackup(tmp_path, is_raw_kv=True)
     for raw_key, value in ((b"a", b"1"), (b"b", b"2"), (b"c", b"3")):
         store.put_raw(raw_key, value)
@@ -183,7 +191,7 @@ def file_of(start_key: bytes, end_key: bytes, cf: str) -> BackupFile:
     return BackupFile(name, b"", start_key, end_key, 0, 0, 0, 0, 0, cf, 0)
 
 
-def test_segments_are_cut_where_ranges_or_files_begin_and_end() -> None:
+def test_segments_are_split_at_range_and_file_boundaries() -> None:
     low = file_of(b"b", b"d", "write")
     values = file_of(b"b", b"d", "default")
     high = file_of(b"x", b"", "write")

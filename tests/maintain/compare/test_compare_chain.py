@@ -1,4 +1,4 @@
-"""A chain compared with its store: what it shows at its end, key by key, and why that differs."""
+"""Tests comparing a backup chain with its store key by key, and finding why keys differ."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
     return Chain(tmp_path)
 
 
-def test_a_chain_that_has_all_does_not_differ(chain: Chain) -> None:
+def test_a_complete_chain_has_no_differences(chain: Chain) -> None:
     for key, value in ((b"a", b"v"), (b"b", LONG), (b"c", LONG), (b"d", b"v")):
         chain.commit(key, 10, value)
     chain.back_up("full", 100)
@@ -65,7 +65,7 @@ def test_a_chain_that_has_all_does_not_differ(chain: Chain) -> None:
     assert found.differences == NONE
 
 
-def test_a_row_whose_delete_record_was_collected_is_told(chain: Chain) -> None:
+def test_a_row_whose_delete_record_was_garbage_collected_is_reported(chain: Chain) -> None:
     chain.commit(b"kept", 10)
     chain.commit(b"gone", 10)
     chain.back_up("full", 100)
@@ -80,7 +80,7 @@ def test_a_row_whose_delete_record_was_collected_is_told(chain: Chain) -> None:
     assert (found.total, found.causes) == (1, {DifferenceCause.COLLECTED: 1})
 
 
-def test_a_row_that_came_in_with_an_old_timestamp_is_told(chain: Chain) -> None:
+def test_a_row_imported_with_an_old_timestamp_is_reported(chain: Chain) -> None:
     chain.commit(b"kept", 10)
     chain.commit(b"over", 10)
     chain.back_up("full", 100)
@@ -97,7 +97,7 @@ def test_a_row_that_came_in_with_an_old_timestamp_is_told(chain: Chain) -> None:
     assert found.causes == {DifferenceCause.LATE: 3}
 
 
-def test_what_the_newest_backup_lacks_of_its_own_time_is_told(chain: Chain) -> None:
+def test_a_commit_missing_from_the_newest_backup_is_reported(chain: Chain) -> None:
     chain.commit(b"a", 10)
     chain.back_up("full", 100)
     chain.back_up("next", 200)
@@ -106,7 +106,7 @@ def test_what_the_newest_backup_lacks_of_its_own_time_is_told(chain: Chain) -> N
     assert found.first == (KeyDifference(b"b", NOT_IN_BACKUP, DifferenceCause.MISSED),)
 
 
-def test_what_was_collected_since_is_no_difference(chain: Chain) -> None:
+def test_gc_after_the_backup_is_not_a_difference(chain: Chain) -> None:
     for key in (b"a", b"b", b"c"):
         chain.commit(key, 10)
     chain.back_up("full", 100)
@@ -126,7 +126,7 @@ def test_what_was_collected_since_is_no_difference(chain: Chain) -> None:
         assert (found.since.changed, found.since.gone) == (2, 1)
 
 
-def test_what_was_collected_before_is_a_difference_whatever_came_later(chain: Chain) -> None:
+def test_gc_before_the_backup_is_a_difference_despite_later_changes(chain: Chain) -> None:
     """PD says that collection has not come as far as the backup's end."""
     chain.commit(b"a", 10)
     chain.commit(b"b", 10)
@@ -143,7 +143,9 @@ def test_what_was_collected_before_is_a_difference_whatever_came_later(chain: Ch
     assert (since.changed, since.gone) == (1, 1)
 
 
-def test_only_keys_that_the_chain_is_whole_for_are_held_against_all_of_it(chain: Chain) -> None:
+def test_only_keys_that_the_chain_fully_covers_are_compared_with_the_entire_chain(
+    chain: Chain,
+) -> None:
     for key in (b"a", b"m", b"x"):
         chain.commit(key, 10)
     chain.back_up("full", 100, start_key=b"c", end_key=b"p")
@@ -152,7 +154,7 @@ def test_only_keys_that_the_chain_is_whole_for_are_held_against_all_of_it(chain:
     assert chain.verify("next").status == "ok"
 
 
-def test_without_a_region_map_what_any_backup_has_files_of_is_compared(chain: Chain) -> None:
+def test_without_a_region_map_the_ranges_of_all_backup_files_are_compared(chain: Chain) -> None:
     chain.commit(b"a", 10)
     chain.back_up("full", 100)
     chain.commit(b"a", 110, None)
@@ -161,7 +163,7 @@ def test_without_a_region_map_what_any_backup_has_files_of_is_compared(chain: Ch
     assert chain.differences("next", load_regions=None).total == 1
 
 
-def test_a_chain_whose_base_is_gone_is_compared_by_itself_and_that_is_said(chain: Chain) -> None:
+def test_a_backup_whose_base_is_missing_is_compared_alone_with_a_notice(chain: Chain) -> None:
     chain.commit(b"a", 10)
     chain.back_up("full", 100)
     chain.commit(b"b", 110)
@@ -200,7 +202,7 @@ def test_damage_of_a_base_is_named_with_the_backup(chain: Chain) -> None:
     assert found.damages[0].file == f"full/{path.name}"
 
 
-def test_locks_that_a_backup_decided_count_for_the_chain(chain: Chain) -> None:
+def test_locks_that_a_backup_resolved_apply_to_the_chain(chain: Chain) -> None:
     for key in (b"a", b"b", b"c"):
         chain.opened.must_prewrite_put(key, LONG, b"a", 10)
     chain.opened.must_commit(b"a", 10, 20)
@@ -223,7 +225,7 @@ def test_an_encrypted_chain(tmp_path: Path) -> None:
     assert chain.differences("next").causes == {DifferenceCause.LATE: 1}
 
 
-def test_a_region_that_was_taken_from_a_minority_is_the_cause(
+def test_a_region_backed_up_without_a_quorum_is_reported_as_the_cause(
     chain: Chain,
 ) -> None:
     chain.commit(b"a", 10)
@@ -237,7 +239,7 @@ def test_a_region_that_was_taken_from_a_minority_is_the_cause(
     assert chain.differences("next").causes == {DifferenceCause.MINORITY: 1}
 
 
-def test_what_was_taken_before_it_was_committed_is_the_cause(
+def test_an_uncommitted_raft_entry_in_a_backup_is_reported_as_the_cause(
     chain: Chain,
 ) -> None:
     chain.commit(b"a", 10)
@@ -281,7 +283,7 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(rounds(3, 60)))
-def test_random_chains_differ_where_they_are_wrong_and_the_store_can_tell(
+def test_errors_in_random_chains_are_found_if_the_store_can_reveal_them(
     tmp_path: Path, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -355,7 +357,7 @@ def test_raw_pairs_that_have_expired_since_are_no_difference(tmp_path: Path) -> 
     assert (found.total, found.since.expired) == (0, 1)
 
 
-def test_versioned_raw_pairs_tell_the_same_as_rows(tmp_path: Path) -> None:
+def test_versioned_rawkv_data_gives_the_same_results_as_rows(tmp_path: Path) -> None:
     chain, live, deleted = RawChain(tmp_path, API_V2), b"v\0", b"\2"
     at = [compose((BEGIN + second) * 1000) for second in range(10)]
     for key in (b"a", b"b", b"c", b"d"):

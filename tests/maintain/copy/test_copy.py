@@ -1,4 +1,4 @@
-"""Copies are the same as what they are of, wherever they were cut off, or are not there."""
+"""Tests that a copied backup is identical to its source or absent, even after interruptions."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_a_repository_is_copied_byte_for_byte_and_then_has_nothing_to_copy(
     assert {path: path.stat().st_mtime_ns for path in target.rglob("*/*")} == before
 
 
-def test_a_backup_brings_all_it_builds_on(source: Path, target: Path) -> None:
+def test_a_backup_is_copied_with_its_base_backups(source: Path, target: Path) -> None:
     assert states(copy(asked(source, target, "incr"))) == {"full": "copied", "incr": "copied"}
     latest = copy(asked(source, target, "latest", store_id=1))
     assert states(latest) == {"full": "present", "incr": "present", "next": "copied"}
@@ -153,7 +153,7 @@ class Cut(LocalStorage):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_done_first", [False, True])
-def test_wherever_it_is_cut_off_the_next_copy_goes_on(
+def test_a_copy_resumes_after_an_interruption_at_any_point(
     source: Path, tmp_path: Path, is_done_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Cut, "is_done_first", is_done_first)
@@ -183,7 +183,7 @@ def test_wherever_it_is_cut_off_the_next_copy_goes_on(
     assert calls > 10
 
 
-def test_files_of_an_earlier_copy_are_kept_if_they_are_whole(source: Path, target: Path) -> None:
+def test_files_of_an_earlier_copy_are_kept_if_they_are_valid(source: Path, target: Path) -> None:
     seen: list[int] = []
     with pytest.raises(CancelledError, match="the files copied so far are kept"):
         copy(
@@ -201,9 +201,7 @@ def test_files_of_an_earlier_copy_are_kept_if_they_are_whole(source: Path, targe
     assert tree(target / "full") == tree(source / "full")
 
 
-def test_of_a_damaged_backup_and_what_builds_on_it_nothing_is_published(
-    source: Path, target: Path
-) -> None:
+def test_a_corrupt_backup_and_its_dependents_are_not_finalized(source: Path, target: Path) -> None:
     file = next((source / "incr").glob("*.sst"))
     file.write_bytes(file.read_bytes()[::-1])
     result = copy(asked(source, target))
@@ -219,7 +217,7 @@ def test_of_a_damaged_backup_and_what_builds_on_it_nothing_is_published(
     assert sorted(path.parent.name for path in target.rglob("backupmeta")) == ["full", "other"]
 
 
-def test_a_deletion_that_was_cut_off_in_the_target_is_not_in_the_way(
+def test_an_interrupted_deletion_in_the_target_does_not_block_the_copy(
     source: Path, target: Path
 ) -> None:
     copy(asked(source, target))
@@ -232,7 +230,7 @@ def test_a_deletion_that_was_cut_off_in_the_target_is_not_in_the_way(
 
 
 @pytest.mark.parametrize("files", [1, 3, 4])
-def test_what_a_prune_removes_meanwhile_is_left_out_and_the_others_come(
+def test_backups_pruned_during_the_copy_are_skipped_and_the_others_are_copied(
     source: Path, target: Path, files: int
 ) -> None:
     """`full` has two files, then it is the turn of `other`."""
@@ -246,7 +244,7 @@ def test_what_a_prune_removes_meanwhile_is_left_out_and_the_others_come(
     assert not (target / "other" / "backupmeta").exists()
 
 
-def test_backups_whose_base_is_gone_are_left_out_of_all_and_refused_by_name(
+def test_backups_without_a_base_are_skipped_by_default_and_refused_by_name(
     source: Path, target: Path
 ) -> None:
     BackupDir(LocalStorage(source), "full").delete()
@@ -257,7 +255,7 @@ def test_backups_whose_base_is_gone_are_left_out_of_all_and_refused_by_name(
 
 
 @pytest.mark.parametrize("state", ["complete", "unfinished", "single"])
-def test_what_is_something_else_in_the_target_is_left_alone(
+def test_different_data_of_the_same_name_in_the_target_is_left_unchanged(
     source: Path, target: Path, tmp_path: Path, state: str
 ) -> None:
     if state == "unfinished":
@@ -273,12 +271,14 @@ def test_what_is_something_else_in_the_target_is_left_alone(
     assert tree(target) == before
 
 
-def test_a_backup_without_a_folder_of_its_own_gets_one(source: Path, target: Path) -> None:
+def test_a_backup_at_the_storage_root_is_copied_into_its_own_directory(
+    source: Path, target: Path
+) -> None:
     assert states(copy(asked(source / "full", target))) == {"full": "copied"}
     assert tree(target / "full") == tree(source / "full")
 
 
-def test_places_that_make_no_sense_are_refused(source: Path, target: Path) -> None:
+def test_invalid_sources_and_targets_are_refused(source: Path, target: Path) -> None:
     with pytest.raises(UsageError, match="cannot copy a repository to itself"):
         asked(source, source)
     with pytest.raises(UsageError, match="discards all data"):
@@ -288,7 +288,7 @@ def test_places_that_make_no_sense_are_refused(source: Path, target: Path) -> No
     assert not target.exists()
 
 
-def test_a_copy_that_lacks_files_is_not_taken_for_one(source: Path, target: Path) -> None:
+def test_a_copy_with_missing_files_does_not_count_as_present(source: Path, target: Path) -> None:
     request = CopyRequest(parse_storage(str(source)), parse_storage(str(target)))
     assert copy(replace(request, names=("full",))).is_whole
     next((target / "full").glob("*.sst")).unlink()

@@ -1,4 +1,4 @@
-"""Chains of backups for tests, and what a repository's backups hold, record by record."""
+"""Builds backup chains for the merge tests, and reads the records of a repository's backups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chains of the shared stores, each taken once for all tests here."""
+"""Fixtures with backup chains of the shared stores, each created once for all merge tests."""
 
 from __future__ import annotations
 

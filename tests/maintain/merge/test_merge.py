@@ -1,4 +1,4 @@
-"""Merges of real chains: what a full backup would hold, record by record, or nothing at all."""
+"""Tests that a merged backup has the same records as a full backup at the same timestamp."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def merged_in_order(repository: Path) -> tuple[str, ...]:
     ("name", "jobs"),
     some(("mvcc-long", 2), soak=(("mvcc-long", 1), ("mvcc-short", 1), ("mvcc-short", 2))),
 )
-def test_a_week_merged_is_a_full_backup_at_its_end(
+def test_a_merged_week_equals_a_full_backup_at_its_end(
     name: str, jobs: int, tmp_path: Path, week: Week
 ) -> None:
     names = week(name)
@@ -77,7 +77,7 @@ def test_a_week_merged_is_a_full_backup_at_its_end(
 
 
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
-def test_the_merged_backup_is_what_is_restored_and_built_on(
+def test_the_merged_backup_is_used_for_restores_and_as_a_base(
     name: str, tmp_path: Path, week: Week
 ) -> None:
     repository = tmp_path / "repo"
@@ -106,7 +106,7 @@ def test_an_older_chain_is_merged_by_its_last_backups_name(tmp_path: Path, week:
     assert report.merged_from == tuple(names[:3])
 
 
-def test_options_of_files_are_kept_to(tmp_path: Path, week: Week) -> None:
+def test_sst_file_options_are_applied(tmp_path: Path, week: Week) -> None:
     week("mvcc-long", 2)
     report = report_of(
         merged(tmp_path / "repo", name="m", compression=Compression("lz4"), sst_max_size=50_000)
@@ -178,7 +178,7 @@ def test_regions_may_split_merge_and_be_empty_between_backups(
     assert check_all(repository, "m") == []
 
 
-def test_a_window_of_keys_stays_one(tmp_path: Path) -> None:
+def test_a_merge_keeps_the_key_range_limit_of_its_chain(tmp_path: Path) -> None:
     store, repository = tmp_path / "store", tmp_path / "repo"
     with TikvStore(store) as tikv:
         for number, key in enumerate([b"a", b"m", b"z", b"m"]):

@@ -1,4 +1,4 @@
-"""Merging a chain that lies in a bucket: exact, bounded in space, and nothing of it left behind."""
+"""Tests that merging a chain in a bucket is exact, uses bounded disk space and cleans up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Merges that cannot be, are cut off or meet damage: told plainly, and nothing is left."""
+"""Tests that refused, interrupted and corrupt merges report clear errors and clean up."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def damage_cut(path: Path) -> None:
         ),
     ),
 )
-def test_damage_is_told_by_the_files_name_and_nothing_is_published(
+def test_corruption_is_reported_by_file_name_and_the_merge_is_not_finalized(
     victim: str, damage: Callable[[Path], None], told: str, repository: Path
 ) -> None:
     path = min((repository / victim).glob("*.sst"))
@@ -94,7 +94,7 @@ def test_damage_is_told_by_the_files_name_and_nothing_is_published(
     assert not list(repository.rglob(".bkctl*"))
 
 
-def test_a_file_on_which_rocksdb_would_crash_is_told_by_its_name(repository: Path) -> None:
+def test_a_file_that_would_crash_rocksdb_is_reported_by_name(repository: Path) -> None:
     path = min((repository / "b2").glob("*.sst"))
     path.write_bytes(hostile := without_properties())
     backup_dir = existing(repository, "b2")
@@ -118,7 +118,7 @@ def test_a_file_on_which_rocksdb_would_crash_is_told_by_its_name(repository: Pat
 
 
 @pytest.mark.thorough
-def test_what_failed_for_a_damaged_file_is_taken_up_when_that_is_mended(repository: Path) -> None:
+def test_a_merge_resumes_after_a_corrupt_file_is_repaired(repository: Path) -> None:
     path = max((repository / "b2").glob("*.sst"))
     data = path.read_bytes()
     damage_flip(path)
@@ -131,7 +131,7 @@ def test_what_failed_for_a_damaged_file_is_taken_up_when_that_is_mended(reposito
 
 
 @pytest.mark.thorough
-def test_a_cancelled_merge_publishes_nothing_and_is_resumed_without_doing_anything_twice(
+def test_a_cancelled_merge_is_not_finalized_and_resumes_without_repeating_work(
     repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.maintain.merge.merge.PORTION_RANGES", 1)
@@ -157,7 +157,9 @@ def abandon(repository: Path, pid: int, host: str | None = None) -> None:
     path.write_text(json.dumps(claim))
 
 
-def test_only_a_merge_whose_process_is_surely_dead_is_taken_up_unasked(repository: Path) -> None:
+def test_a_merge_resumes_automatically_only_if_its_process_is_known_to_be_dead(
+    repository: Path,
+) -> None:
     request = MergeRequest(parse_storage(str(repository)), name="m")
     merge(request, Quiet(), lambda: True)
     with pytest.raises(UsageError, match="--resume"):
@@ -171,7 +173,7 @@ def test_only_a_merge_whose_process_is_surely_dead_is_taken_up_unasked(repositor
     assert claim["pid"] == dead
 
 
-def test_a_merge_does_not_go_on_with_a_backup_that_was_taken_anew(repository: Path) -> None:
+def test_a_merge_does_not_resume_after_a_source_backup_was_replaced(repository: Path) -> None:
     merge(MergeRequest(parse_storage(str(repository)), name="m"), Quiet(), lambda: True)
     shutil.rmtree(repository / "b2")
     store = require_shared() / "stores" / "mvcc-short"
@@ -180,7 +182,7 @@ def test_a_merge_does_not_go_on_with_a_backup_that_was_taken_anew(repository: Pa
         merged(repository, name="m", resume=True)
 
 
-def test_a_dead_merge_of_this_machine_is_taken_up(repository: Path) -> None:
+def test_a_merge_that_died_on_this_machine_is_resumed(repository: Path) -> None:
     request = MergeRequest(parse_storage(str(repository)), name="m")
     merge(request, Quiet(), lambda: True)
     dead = os.posix_spawn("/bin/true", ["true"], {})
@@ -191,7 +193,7 @@ def test_a_dead_merge_of_this_machine_is_taken_up(repository: Path) -> None:
     report_of(merged(repository, name="m"))
 
 
-def test_a_chain_of_one_needs_nothing(tmp_path: Path) -> None:
+def test_a_chain_of_one_backup_needs_no_merge(tmp_path: Path) -> None:
     shared_chain("mvcc-short", tmp_path / "repo", cuts=[0, END])
     result = merged(tmp_path / "repo", name="m")
     assert (result.report, result.chain.findings) == (None, ())
@@ -199,7 +201,7 @@ def test_a_chain_of_one_needs_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_a_plan_does_nothing(repository: Path) -> None:
+def test_planning_a_merge_changes_nothing(repository: Path) -> None:
     before = fingerprint(repository)
     result = plan_merge(MergeRequest(parse_storage(str(repository))))
     assert result.chain.names == ("b0", "b1", "b2")
@@ -255,7 +257,7 @@ def test_keys_that_a_base_left_out_are_in_the_next_backup_in_full(
     assert (report.gaps, report.skipped, report.total_kvs) == ((), (), 3)
 
 
-def test_gaps_that_all_backups_have_are_told_again(tmp_path: Path) -> None:
+def test_gaps_common_to_all_backups_are_reported_again(tmp_path: Path) -> None:
     small_chain(tmp_path / "repo", tmp_path, [WITH_GAP, WITH_GAP])
     report = report_of(merged(tmp_path / "repo", name="m"))
     assert [gap.start_key for gap in report.gaps] == [b"h"]
@@ -274,7 +276,7 @@ def test_a_raw_backup_alone_is_not_merged() -> None:
     assert (len(chain.backups), chain.findings, chain.family) == (1, (), "default")
 
 
-def test_links_are_copies_where_there_can_be_none(
+def test_files_are_copied_if_hard_links_are_not_possible(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = Path("/dev/shm")
@@ -300,12 +302,14 @@ def test_a_folder_that_a_killed_merge_left_is_removed(repository: Path, tmp_path
     assert list((tmp_path / "work").iterdir()) == []
 
 
-def test_a_work_dir_that_is_not_there_is_one_line(repository: Path, tmp_path: Path) -> None:
+def test_a_missing_work_dir_gives_a_one_line_error(repository: Path, tmp_path: Path) -> None:
     with pytest.raises(Exception, match="--work-dir"):
         merged(repository, name="m", work_dir=tmp_path / "nowhere")
 
 
-def test_two_at_once_make_one(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_concurrent_merges_create_one_backup(
+    repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     claim = BackupDir.claim
 
     def claimed_before(self: BackupDir, info: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Chains that begin with a merged backup, merged once more."""
+"""Tests merging a backup chain whose first backup is itself the result of a merge."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.thorough
 BEGIN_MS = 1_764_547_200_000
 
 
-def test_rows_come_between_those_that_were_merged_before(tmp_path: Path) -> None:
+def test_new_rows_are_merged_between_previously_merged_rows(tmp_path: Path) -> None:
     """Their long values lie in blocks of their own, which are taken over as they are."""
     repository, kept = tmp_path / "r", {}
     for night, key in enumerate(some(b"m1", b"a0", b"a5", b"a2", soak=(b"z",)), 1):

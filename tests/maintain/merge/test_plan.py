@@ -1,4 +1,4 @@
-"""Plans of merges: every key of every file is in one range, with all files that may hold it."""
+"""Tests that a merge plan puts each key into one range, with all files that may contain the key."""
 
 from __future__ import annotations
 
@@ -77,14 +77,16 @@ def test_every_key_of_a_file_is_in_one_range_that_has_the_file(
 
 
 @given(chains())
-def test_a_range_that_is_not_too_long_wants_no_file_of_another(files: list[LayeredFile]) -> None:
+def test_without_a_size_limit_each_file_belongs_to_exactly_one_range(
+    files: list[LayeredFile],
+) -> None:
     ranges = plan_ranges(files, 1 << 40)
     numbers = [file.planned.number for r in ranges for file in r.files]
     assert sorted(numbers) == list(range(len(files)))
 
 
 @given(chains(), st.integers(1, 60), st.integers(1, 4))
-def test_portions_are_all_ranges_in_order_and_keep_to_their_size(
+def test_batches_contain_all_ranges_in_order_and_respect_the_size_limit(
     files: list[LayeredFile], size: int, limit: int
 ) -> None:
     ranges = plan_ranges(files, 20)
@@ -103,7 +105,7 @@ def test_portions_are_all_ranges_in_order_and_keep_to_their_size(
     assert found == ranges
 
 
-def test_regions_that_stay_are_the_ranges() -> None:
+def test_unchanged_regions_become_the_merge_ranges() -> None:
     keys = [b"", b"b", b"d", b"f"]
     files = [
         layered(layer * 3 + n, layer, keys[n], [*keys[1:3], b""][n], region=n + 7)
@@ -130,13 +132,13 @@ def test_a_long_range_is_cut_between_its_files() -> None:
     assert [len(r.files) for r in ranges] == [4, 4, 4, 2]
 
 
-def test_what_nothing_covers_is_no_range() -> None:
+def test_keys_without_files_get_no_range() -> None:
     ranges = plan_ranges([layered(0, 0, b"a", b"b"), layered(1, 1, b"c", b"")])
     assert [(r.raw_start_key, r.raw_end_key) for r in ranges] == [(b"a", b"b"), (b"c", b"")]
     assert plan_ranges([]) == []
 
 
-def test_portions_keep_all_workers_busy_and_space_bounded() -> None:
+def test_batches_keep_all_workers_busy_and_limit_disk_space() -> None:
     assert portion_size(0, 1) == 8 << 20
     assert portion_size(800 << 20, 2) == 100 << 20
     assert portion_size(1 << 40, 8) == 512 << 20

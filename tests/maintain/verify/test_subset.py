@@ -1,4 +1,4 @@
-"""Parts of a backup's files: together they are all of them, none twice, of about the same size."""
+"""Tests that the subsets of a backup's files are disjoint, complete and of similar size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def pairs(sizes: list[int]) -> list[Pair]:
 
 
 @given(st.lists(st.integers(0, 1 << 40), max_size=30), st.integers(1, 12), st.text(max_size=5))
-def test_all_parts_are_all_files_in_their_order(sizes: list[int], parts: int, name: str) -> None:
+def test_all_subsets_together_contain_all_files_in_order(
+    sizes: list[int], parts: int, name: str
+) -> None:
     files = pairs(sizes)
     found = [
         each
@@ -38,14 +40,16 @@ def test_all_parts_are_all_files_in_their_order(sizes: list[int], parts: int, na
     st.integers(2000, 100_000),
     st.integers(0, 30_000),
 )
-def test_a_percentage_a_day_comes_round(sizes: list[int], percent: int, today: int) -> None:
+def test_a_daily_percentage_eventually_covers_all_files(
+    sizes: list[int], percent: int, today: int
+) -> None:
     files, text = pairs(sizes), f"{percent // 1000}.{percent % 1000:03d}%"
     days = range(today, today + math.ceil(100_000 / percent))
     found = {each for day in days for each in parse_subset(text, day * DAY + 5.0).of("b", files)}
     assert found == set(files)
 
 
-def test_parts_have_about_as_many_bytes() -> None:
+def test_subsets_have_similar_sizes() -> None:
     files = pairs([100 + number % 50 for number in range(700)])
     for part in range(1, 8):
         chosen = parse_subset(f"{part}/7", 0.0).of("b", files)
@@ -66,6 +70,6 @@ def test_backups_of_one_file_are_read_on_different_days() -> None:
     "text",
     ["", "0/7", "8/7", "1/0", "1/99999", "0%", "101%", "5", "-1/7", "٢/7", "1/7 ", "0.0001%"],
 )
-def test_what_is_no_part_is_refused(text: str) -> None:
+def test_an_invalid_subset_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="invalid subset"):
         parse_subset(text, 0.0)

@@ -1,4 +1,4 @@
-"""Verifying whole backups on workers: nothing wrong is missed, no failure passes for whole."""
+"""Tests that verifying a backup finds all corruption, and that a failed check never passes."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def repository(sample_store: SampleStore, tmp_path: Path) -> Path:
     return tmp_path / "repo"
 
 
-def test_the_real_backup_of_a_cluster_is_whole() -> None:
+def test_a_real_cluster_backup_is_valid() -> None:
     found = verify(require_shared(), "br-raw-v5.2.1")
     assert (found.status, found.files, found.checked_bytes) == ("ok", 2, 6122 + 6161)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
-def test_backups_of_real_stores_are_whole_and_what_the_store_has(name: str, tmp_path: Path) -> None:
+def test_backups_of_real_stores_are_valid_and_match_the_store(name: str, tmp_path: Path) -> None:
     stores = require_shared() / "stores"
     region_map = stores / f"{name}.regions.json"
     lines = read_oracle(stores / f"{name}.oracle")
@@ -81,7 +81,7 @@ def test_backups_of_real_stores_are_whole_and_what_the_store_has(name: str, tmp_
 
 
 @pytest.mark.parametrize("level", list(Level))
-def test_each_level_finds_its_share(level: Level, repository: Path) -> None:
+def test_each_level_finds_the_corruption_that_it_checks_for(level: Level, repository: Path) -> None:
     folder = repository / "b"
     first, second, third = sorted(folder.glob("*_write.sst"))[:3]
     first.unlink()
@@ -101,7 +101,7 @@ def test_each_level_finds_its_share(level: Level, repository: Path) -> None:
     assert sum(damage.what == "is missing" for damage in found.damages) == 1
 
 
-def test_flips_at_many_places_are_all_named_in_one_run(repository: Path) -> None:
+def test_bit_flips_at_many_offsets_are_all_reported_in_one_run(repository: Path) -> None:
     rng = random.Random(1)
     files = sorted((repository / "b").glob("*.sst"))
     for path in files:
@@ -113,19 +113,19 @@ def test_flips_at_many_places_are_all_named_in_one_run(repository: Path) -> None
         assert {damage.file for damage in found.damages} == {path.name for path in files}
 
 
-def test_levels_tell_what_they_read(repository: Path) -> None:
+def test_each_level_reports_the_bytes_that_it_read(repository: Path) -> None:
     size = sum(path.stat().st_size for path in (repository / "b").glob("*.sst"))
     assert verify(repository, level=Level.SIZE).checked_bytes == 0
     assert verify(repository, level=Level.SHA256).checked_bytes == size
     assert verify(repository, level=Level.DEEP).checked_bytes == size
 
 
-def test_a_backup_without_files_is_whole(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_a_backup_without_files_is_valid(sample_store: SampleStore, tmp_path: Path) -> None:
     backup(sample_store.path, tmp_path / "repo", end_ts=1, name="b")
     assert verify(tmp_path / "repo").status == "ok"
 
 
-def test_a_listener_hears_of_every_pair_and_its_damage(repository: Path) -> None:
+def test_the_listener_is_notified_of_every_file_pair_and_its_corruption(repository: Path) -> None:
     damaged = min((repository / "b").glob("*_write.sst"))
     damaged.write_bytes(b"no sst file")
     events: list[str] = []
@@ -160,7 +160,7 @@ def test_a_repository_without_a_backup_is_a_usage_error(tmp_path: Path) -> None:
         verify(tmp_path, "x")
 
 
-def test_a_worker_that_dies_is_an_error_and_the_others_go_on(repository: Path) -> None:
+def test_a_dead_worker_is_an_error_and_the_others_continue(repository: Path) -> None:
     killed: list[int] = []
 
     def kill_first(event: str) -> None:
@@ -187,7 +187,7 @@ def test_a_file_that_cannot_be_read_is_an_error(repository: Path) -> None:
     assert path.name in found.errors[0]
 
 
-def test_what_the_backup_took_locks_for_is_what_the_store_has(tmp_path: Path) -> None:
+def test_locks_that_the_backup_resolved_are_not_differences(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         for key in (b"a", b"b", b"c"):
             tikv.must_prewrite_put(key, b"long" * 100, b"a", 10)
@@ -197,7 +197,7 @@ def test_what_the_backup_took_locks_for_is_what_the_store_has(tmp_path: Path) ->
     assert verify(tmp_path / "repo", against=against(tikv.path)).status == "ok"
 
 
-def test_a_store_that_has_collected_what_was_backed_up_differs(
+def test_a_store_that_has_garbage_collected_backed_up_data_differs(
     sample_store: SampleStore, repository: Path, tmp_path: Path
 ) -> None:
     assert verify(repository, against=against(sample_store.path)).status == "ok"
@@ -214,7 +214,7 @@ def test_a_store_that_has_collected_what_was_backed_up_differs(
     ]
 
 
-def test_what_has_no_file_is_missed_only_with_a_region_map(tmp_path: Path) -> None:
+def test_keys_without_a_backup_file_are_found_only_with_a_region_map(tmp_path: Path) -> None:
     store = TikvStore(tmp_path / "store")
     for raw_key in (b"a", b"b"):
         store.must_prewrite_put(raw_key, b"v", raw_key, 5)
@@ -236,9 +236,7 @@ def test_what_has_no_file_is_missed_only_with_a_region_map(tmp_path: Path) -> No
     assert differing(Against(source, whole)) == 2
 
 
-def test_only_the_window_that_was_backed_up_is_compared(
-    sample_store: SampleStore, tmp_path: Path
-) -> None:
+def test_only_the_backed_up_range_is_compared(sample_store: SampleStore, tmp_path: Path) -> None:
     cut = b"t\x80\x00\x00\x00\x00\x00\x00\x65"
     backup(sample_store.path, tmp_path / "repo", end_ts=END_TS, name="b", end_key=cut)
     given = against(sample_store.path, sample_store.region_map)
@@ -274,7 +272,7 @@ def test_damage_in_the_store_is_an_error(
     assert all(error.startswith("corruption: ") for error in found.errors)
 
 
-def test_versioned_raw_pairs_are_held_against_their_layout(tmp_path: Path) -> None:
+def test_versioned_rawkv_data_is_checked_against_its_format(tmp_path: Path) -> None:
     made = MadeBackup(tmp_path, is_raw_kv=True, api_version=2)
     made.add("default", [(b"zk", b"v")])
     made.publish()
@@ -295,7 +293,7 @@ def test_an_error_ends_the_workers(repository: Path) -> None:
     assert not started("bkctl-worker-")
 
 
-def test_what_many_build_on_is_read_once(
+def test_a_shared_base_backup_is_read_once(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = [0, *(MID_TS + (END_TS - MID_TS) * number // 4 for number in range(5))]

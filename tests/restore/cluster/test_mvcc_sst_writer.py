@@ -1,4 +1,6 @@
-"""Pairs written as TiKV's records: read by the stand-in's rules, and loaded into its clusters."""
+"""Tests writing key-value pairs as MVCC records in SST files, and ingesting
+them into a mock TiKV.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ def _changes(count: int) -> list[Change]:
     ]
 
 
-def test_records_are_as_tikv_lays_them_out(tmp_path: Path) -> None:
+def test_records_have_tikvs_format(tmp_path: Path) -> None:
     changes = _changes(500)
     pieces = list(write_records(changes, _TS, tmp_path, 100_000))
     assert len(pieces) > 3
@@ -53,13 +55,13 @@ def test_records_are_as_tikv_lays_them_out(tmp_path: Path) -> None:
         data.close()
 
 
-def test_nothing_makes_no_file(tmp_path: Path) -> None:
+def test_empty_input_creates_no_file(tmp_path: Path) -> None:
     assert list(write_records([], _TS, tmp_path)) == []
     only_delete = list(write_records([(b"a", None)], _TS, tmp_path))
     assert [[file.family for file in files] for files in only_delete] == [["write"]]
 
 
-def test_files_come_into_a_cluster_over_what_it_shows(tmp_path: Path) -> None:
+def test_ingested_files_override_the_existing_data(tmp_path: Path) -> None:
     changes = _changes(300)
     with Cluster(tmp_path, bounds=[b"key000100", b"key000200"]) as cluster:
         cluster.commit(b"key000000", 1, 2, b"to be deleted")

@@ -1,4 +1,6 @@
-"""A backup goes only into a cluster of its own API version: TiKV would die at reading others."""
+"""Tests that a restore requires the backup's API version; TiKV crashes on data
+of other versions.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[int, Archive]:
 
 
 @pytest.mark.parametrize("cluster_version", _VERSIONS)
-def test_raw_pairs_go_where_they_are_read_alike(
+def test_rawkv_data_is_restored_only_into_a_compatible_cluster(
     cluster_version: int, archives: dict[int, Archive], tmp_path: Path
 ) -> None:
     with Cluster(tmp_path, stores=1, is_raw=True, api_version=cluster_version) as cluster:
@@ -62,7 +64,7 @@ def test_raw_pairs_go_where_they_are_read_alike(
 
 
 @pytest.mark.parametrize("version", _VERSIONS)
-def test_raw_pairs_are_put_back_over_others(
+def test_rawkv_data_is_restored_over_existing_data(
     version: int, archives: dict[int, Archive], tmp_path: Path
 ) -> None:
     with Cluster(tmp_path, stores=1, is_raw=True, api_version=version) as cluster:

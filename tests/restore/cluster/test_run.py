@@ -1,4 +1,4 @@
-"""Restores into a living cluster: exact whatever its regions go through, or refused beforehand."""
+"""Tests that restores into a running cluster are exact despite Region changes, or refused first."""
 
 from __future__ import annotations
 
@@ -30,13 +30,15 @@ KEY = "0123456789abcdef" * 2
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_whatever_happens_it_is_exact_or_can_go_on(
+def test_a_restore_with_random_faults_is_exact_or_can_be_resumed(
     archive: Archive, seed: int, tmp_path: Path
 ) -> None:
     run_round(archive, seed, tmp_path)
 
 
-def test_some_keys_as_of_a_time_come_back_over_tls(archive: Archive, tmp_path: Path) -> None:
+def test_a_key_range_is_restored_as_of_a_timestamp_over_tls(
+    archive: Archive, tmp_path: Path
+) -> None:
     contents = archive.contents[0]
     first, last = sorted(contents)[10], sorted(contents)[50]
     files = make_certificates(tmp_path / "tls")
@@ -53,7 +55,9 @@ def test_some_keys_as_of_a_time_come_back_over_tls(archive: Archive, tmp_path: P
         assert not list((tmp_path / "state").rglob("restore-*"))
 
 
-def test_what_would_hide_the_data_is_refused(archive: Archive, tmp_path: Path) -> None:
+def test_existing_data_that_would_hide_restored_data_is_refused(
+    archive: Archive, tmp_path: Path
+) -> None:
     key = min(archive.contents[1])
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.commit(key, END_TS + 1, END_TS + 2, b"newer")
@@ -65,7 +69,7 @@ def test_what_would_hide_the_data_is_refused(archive: Archive, tmp_path: Path) -
         assert cluster.contents() == archive.contents[1] | {key: b"newer"}
 
 
-def test_traces_of_deleted_keys_are_refused(archive: Archive, tmp_path: Path) -> None:
+def test_mvcc_versions_of_deleted_keys_are_refused(archive: Archive, tmp_path: Path) -> None:
     key = min(archive.contents[1])
     with Cluster(tmp_path, stores=1) as cluster:
         deleted = Change("write", versioned(key, END_TS + 2), Write("D", END_TS + 1).to_bytes())
@@ -85,7 +89,7 @@ def test_a_cluster_whose_clock_is_behind_is_refused(archive: Archive, tmp_path: 
         assert cluster.is_normal
 
 
-def test_stores_that_stay_full_are_told_and_left_in_their_normal_mode(
+def test_full_stores_are_reported_and_left_in_normal_mode(
     archive: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -99,7 +103,7 @@ def test_stores_that_stay_full_are_told_and_left_in_their_normal_mode(
         assert cluster.is_normal
 
 
-def test_files_tell_how_much_they_hold(archive: Archive, tmp_path: Path) -> None:
+def test_ingested_files_have_size_properties(archive: Archive, tmp_path: Path) -> None:
     """TiKV splits regions by that, and tells PD how large they are."""
     bounds = sorted(archive.contents[1])[::75]
     with Cluster(tmp_path, stores=1, bounds=bounds) as cluster:
@@ -125,7 +129,7 @@ def test_a_tiflash_gets_its_replicas(archive: Archive, tmp_path: Path) -> None:
         assert cluster.is_normal
 
 
-def test_an_encrypted_backup_comes_back_plain(archive: Archive, tmp_path: Path) -> None:
+def test_an_encrypted_backup_is_restored_as_plaintext(archive: Archive, tmp_path: Path) -> None:
     from bkctl.codec.cipher import make_cipher
 
     backup(

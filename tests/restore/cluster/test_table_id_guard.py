@@ -1,4 +1,4 @@
-"""Rows of tables come only to where TiDB finds them by the tables that they are of."""
+"""Tests that rows are restored only into clusters in which their table IDs cannot collide."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def tables(tmp_path_factory: pytest.TempPathFactory) -> Archive:
     return Archive(folder / "backups", ({}, tidb.at(end_ts).pairs))
 
 
-def test_nothing_comes_into_a_cluster_in_which_another_tidb_has_started(
+def test_a_cluster_in_which_another_tidb_has_started_is_refused(
     tables: Archive, tmp_path: Path
 ) -> None:
     store, tidb = opened(tmp_path / "store-1")
@@ -67,7 +67,7 @@ def test_nothing_comes_into_a_cluster_in_which_another_tidb_has_started(
         (("rows",), "use --tidb HOST:PORT"),
     ],
 )
-def test_rows_do_not_come_without_schemas(
+def test_rows_are_not_restored_without_schemas(
     tables: Archive, options: tuple[str, ...], advice: str, tmp_path: Path
 ) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
@@ -78,7 +78,9 @@ def test_rows_do_not_come_without_schemas(
         assert cluster.contents() == {}
 
 
-def test_parts_follow_their_schemas_until_tidb_starts(tables: Archive, tmp_path: Path) -> None:
+def test_tables_can_be_restored_after_their_schemas_until_tidb_starts(
+    tables: Archive, tmp_path: Path
+) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         for options in (SCHEMAS, ("--filter", "test.one"), ("--into-nonempty",)):
             done = restore(tables, cluster, tmp_path, "all", *options)
@@ -91,7 +93,7 @@ def test_parts_follow_their_schemas_until_tidb_starts(tables: Archive, tmp_path:
         assert "in which TiDB has never started" in refused.stderr
 
 
-def test_a_tidb_that_starts_meanwhile_is_told(tables: Archive, tmp_path: Path) -> None:
+def test_a_tidb_that_starts_during_the_restore_is_reported(tables: Archive, tmp_path: Path) -> None:
     spec = parse_storage(str(tables.repository))
     with Cluster(tmp_path, stores=1) as cluster, open_storage(spec) as storage:
         plan = make_restore_plan(RestoreRequest(spec, Path(), "all"), storage)
@@ -103,7 +105,9 @@ def test_a_tidb_that_starts_meanwhile_is_told(tables: Archive, tmp_path: Path) -
                 ids.check_again(pd, layout)
 
 
-def test_keys_like_those_of_rows_do_not_come_to_a_tidb(archive: Archive, tmp_path: Path) -> None:
+def test_keys_that_look_like_rows_are_not_restored_into_a_tidb_cluster(
+    archive: Archive, tmp_path: Path
+) -> None:
     """They are of some other client, whose cluster had no TiDB."""
     opened(tmp_path / "store-1")[0].close()
     with Cluster(tmp_path, stores=1) as cluster:
@@ -112,7 +116,7 @@ def test_keys_like_those_of_rows_do_not_come_to_a_tidb(archive: Archive, tmp_pat
         assert "in which TiDB has never started" in refused.stderr
 
 
-def test_texts_of_other_clients_are_no_rows(tmp_path: Path) -> None:
+def test_text_keys_of_other_clients_are_not_treated_as_rows(tmp_path: Path) -> None:
     texts = {b"melon": b"1", b"t100_r1": b"2"}
     with TikvStore(tmp_path / "store") as store:
         for key, value in texts.items():

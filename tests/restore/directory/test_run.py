@@ -1,4 +1,4 @@
-"""Restores of real backups: exact by the oracles, and nothing changed, left over or half done."""
+"""Tests that restores into a directory match the expected data, and that failures leave nothing."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_the_backup_keeps_its_files_when_the_restored_store_is_rewritten(
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.thorough
-def test_a_time_between_gives_the_newest_backup_before_it(
+def test_a_timestamp_between_backups_selects_the_newest_earlier_backup(
     chain_of: Callable[[str], Path], tmp_path: Path
 ) -> None:
     repository = chain_of("mvcc-short")
@@ -180,7 +180,7 @@ def test_a_real_raw_backup_is_restored_for_older_tools(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("edge", [0, 250, 1000])
-def test_a_window_of_a_raw_backup_keeps_its_keys_only(edge: int, tmp_path: Path) -> None:
+def test_a_key_range_of_a_raw_backup_restores_only_its_keys(edge: int, tmp_path: Path) -> None:
     real = require_shared() / "br-raw-v5.2.1"
     restored(real, tmp_path / "all")
     keys = keys_of(tmp_path / "all", "default", is_raw=True)
@@ -195,7 +195,7 @@ def test_a_window_of_a_raw_backup_keeps_its_keys_only(edge: int, tmp_path: Path)
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", STORES)
-def test_a_window_of_a_chain_keeps_its_keys_in_both_families(
+def test_a_key_range_of_a_chain_applies_to_both_column_families(
     name: str, chain_of: Callable[[str], Path], tmp_path: Path
 ) -> None:
     repository = chain_of(name)
@@ -229,7 +229,7 @@ def test_files_that_cannot_be_linked_are_copied(
     assert not sources & {path.stat().st_ino for path in (tmp_path / "db").iterdir()}
 
 
-def test_files_that_may_not_be_written_are_copied(
+def test_read_only_files_are_copied(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -268,7 +268,7 @@ def damage_cut(path: Path) -> None:
         (Path.unlink, "is missing"),
     ],
 )
-def test_damage_is_listed_and_nothing_is_left_behind(
+def test_corruption_is_listed_and_nothing_is_left_behind(
     damage: Callable[[Path], None], told: str, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -282,7 +282,9 @@ def test_damage_is_listed_and_nothing_is_left_behind(
     assert sorted(tmp_path.iterdir()) == before
 
 
-def test_a_damaged_description_is_damage(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_an_unreadable_backupmeta_is_reported_as_corrupt(
+    sample_store: SampleStore, tmp_path: Path
+) -> None:
     sample_backup(sample_store, tmp_path / "repo")
     (tmp_path / "repo" / "b" / "backupmeta").write_bytes(b"\xff")
     result = restored(tmp_path / "repo", tmp_path / "db", name="b")
@@ -290,7 +292,9 @@ def test_a_damaged_description_is_damage(sample_store: SampleStore, tmp_path: Pa
     assert not (tmp_path / "db").exists()
 
 
-def test_a_changed_description_is_damage(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_a_modified_backupmeta_is_reported_as_corrupt(
+    sample_store: SampleStore, tmp_path: Path
+) -> None:
     sample_backup(sample_store, tmp_path / "repo")
     meta = tmp_path / "repo" / "b" / "backupmeta"
     meta.write_bytes(meta.read_bytes().replace(b"bkctl ", b"blctl "))
@@ -300,16 +304,14 @@ def test_a_changed_description_is_damage(sample_store: SampleStore, tmp_path: Pa
     assert [finding.file for finding in result.findings] == ["b/backupmeta"]
 
 
-def test_files_that_are_too_many_are_no_hindrance(
-    sample_store: SampleStore, tmp_path: Path
-) -> None:
+def test_extra_files_in_a_backup_are_ignored(sample_store: SampleStore, tmp_path: Path) -> None:
     sample_backup(sample_store, tmp_path / "repo")
     (tmp_path / "repo" / "b" / "notes.txt").write_text("mine")
     assert restored(tmp_path / "repo", tmp_path / "db").findings == ()
 
 
 @pytest.mark.parametrize("kind", ["zeros", "in its first block", "in its properties"])
-def test_without_verifying_a_file_that_cannot_be_taken_in_is_still_found(
+def test_without_verification_a_file_that_cannot_be_ingested_is_still_reported(
     kind: str, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -334,7 +336,7 @@ def test_without_verifying_files_are_not_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_an_empty_target_is_taken_and_a_full_one_refused(
+def test_an_empty_target_is_accepted_and_a_nonempty_one_is_refused(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -357,7 +359,7 @@ def test_a_target_in_the_repository_is_refused(sample_store: SampleStore, tmp_pa
             restored(tmp_path / "repo", target)
 
 
-def test_a_target_that_is_filled_meanwhile_is_left_alone(
+def test_a_target_filled_during_the_restore_is_left_unchanged(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -373,7 +375,7 @@ def test_a_target_that_is_filled_meanwhile_is_left_alone(
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, StorageError])
-def test_what_ends_it_early_leaves_nothing(
+def test_an_aborted_restore_leaves_nothing_behind(
     error: type[BaseException], sample_store: SampleStore, tmp_path: Path
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
@@ -388,7 +390,7 @@ def test_what_ends_it_early_leaves_nothing(
     assert sorted(tmp_path.iterdir()) == before
 
 
-def test_a_failing_storage_ends_it_and_leaves_nothing(
+def test_a_storage_failure_aborts_the_restore_and_leaves_nothing_behind(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")

@@ -1,4 +1,4 @@
-"""Restoring what someone made who means harm: an error that names the file, and nothing left."""
+"""Tests that restoring a malformed backup fails, names the file, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_file_on_which_rocksdb_crashes_is_named(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["repo"]
 
 
-def test_a_crash_that_nobody_foresaw_names_the_files(
+def test_an_unexpected_crash_names_the_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hostile = tmp_path / "hostile.sst"
@@ -58,7 +58,7 @@ def test_a_crash_that_nobody_foresaw_names_the_files(
             builder.ingest("write", [NamedFile("b/write.sst", hostile)])
 
 
-def test_what_rocksdb_refuses_is_named(tmp_path: Path) -> None:
+def test_a_file_that_rocksdb_rejects_is_named(tmp_path: Path) -> None:
     files = [tmp_path / f"{number}.sst" for number in range(3)]
     for file, content in zip(files, [*sound_files(tmp_path)[:2], b"no SST file"], strict=True):
         file.write_bytes(content)
@@ -70,7 +70,7 @@ def test_what_rocksdb_refuses_is_named(tmp_path: Path) -> None:
     assert refused.shown_name == "b/2.sst"
 
 
-def test_every_block_of_a_file_is_looked_through(
+def test_every_block_of_a_file_is_validated(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytearray(sound_files(tmp_path)[-2])

@@ -1,4 +1,4 @@
-"""Restores that fail or are killed: never half a directory, and what was fetched is kept."""
+"""Tests that a failed or killed restore leaves no partial directory, and keeps its downloads."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def killed(moment: int, *args: object) -> bool:
     return done.returncode != 0
 
 
-def test_a_restore_that_is_killed_again_and_again_ends_equal(truth: Truth, tmp_path: Path) -> None:
+def test_a_repeatedly_killed_restore_ends_with_the_same_data(truth: Truth, tmp_path: Path) -> None:
     rng, target = random.Random(SEED), tmp_path / "db"
     for _ in range(KILLS):
         if not killed(rng.randrange(1, MOMENTS), "--storage", truth.repository, "--to", target):
@@ -170,7 +170,7 @@ def test_no_byte_is_fetched_twice_after_a_failure(
 
 
 @pytest.mark.parametrize("kept", ["whole", "in part"])
-def test_what_was_kept_and_is_damaged_is_fetched_anew(
+def test_a_corrupt_kept_file_is_fetched_again(
     kept: str, truth: Truth, tmp_path: Path, elsewhere: None
 ) -> None:
     """As after a loss of power: the file has its length, and other bytes."""
@@ -189,7 +189,7 @@ def test_what_was_kept_and_is_damaged_is_fetched_anew(
     assert dump(tmp_path / "db") == truth.dumps[CUTS[3]]
 
 
-def test_another_backup_takes_what_it_has_in_common(
+def test_restoring_another_backup_reuses_shared_files(
     truth: Truth, tmp_path: Path, elsewhere: None
 ) -> None:
     killed(MOMENTS // 2, "--storage", truth.repository, "--to", tmp_path / "db", "--at", CUTS[2])
@@ -198,7 +198,7 @@ def test_another_backup_takes_what_it_has_in_common(
     assert dump(tmp_path / "db") == truth.dumps[CUTS[3]]
 
 
-def test_a_rate_is_held_by_all_threads_together(
+def test_the_rate_limit_applies_to_all_threads_together(
     truth: Truth, tmp_path: Path, elsewhere: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, asked = Reads(monkeypatch), list[int]()
@@ -209,7 +209,7 @@ def test_a_rate_is_held_by_all_threads_together(
 
 
 @pytest.mark.xdist_group("object-stores")
-def test_a_restore_from_a_bucket_goes_on_and_is_updated(
+def test_a_restore_from_a_bucket_can_be_resumed_and_updated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with gcs_server() as endpoint:

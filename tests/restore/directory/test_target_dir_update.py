@@ -1,4 +1,6 @@
-"""Restored directories that are brought up to date, and those that are refused: they stay."""
+"""Tests that `restore --update` updates a restored directory, or refuses and
+leaves it unchanged.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +112,7 @@ def test_a_directory_that_holds_something_else_is_refused(
     assert listing(target) == before
 
 
-def test_a_directory_that_was_read_is_brought_up_to_date_and_not_back(
+def test_a_directory_that_was_only_read_is_updated_but_not_to_an_older_backup(
     folder: Path, target: Path
 ) -> None:
     ldb = require_tool("ldb")
@@ -136,7 +138,7 @@ def test_another_backup_of_the_same_data_takes_its_place(folder: Path, target: P
     assert updated(folder, target, "c").plan.is_held
 
 
-def test_files_of_the_directory_are_taken_where_the_repository_is_elsewhere(
+def test_existing_files_are_reused_if_the_repository_is_remote(
     folder: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.restore.directory.run._local_root", lambda spec: None)
@@ -154,7 +156,9 @@ def test_files_of_the_directory_are_taken_where_the_repository_is_elsewhere(
     }
 
 
-def test_a_directory_that_is_written_to_meanwhile_stays(folder: Path, target: Path) -> None:
+def test_a_directory_written_to_during_the_update_is_not_replaced(
+    folder: Path, target: Path
+) -> None:
     request = RestoreRequest(parse_storage(str(folder / "repo")), target, "b", update=True)
 
     def write(progress: FetchProgress) -> None:

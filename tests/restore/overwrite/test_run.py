@@ -1,4 +1,4 @@
-"""Keys of a living cluster put back as a backup has them, over what was done to them since."""
+"""Tests that `restore --as-new` resets keys of a running cluster to their state in a backup."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def cluster(night: Path, tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_deleted_keys_come_back_and_what_was_added_goes(cluster: Cluster) -> None:
+def test_deleted_keys_are_restored_and_added_keys_are_deleted(cluster: Cluster) -> None:
     after = cluster.contents()
     planned = put_back(cluster, "--dry-run", "--json").document
     numbers = {name: planned[f"keys_{name}"] for name in ("back", "changed", "deleted", "equal")}
@@ -101,7 +101,7 @@ def test_deleted_keys_come_back_and_what_was_added_goes(cluster: Cluster) -> Non
     assert (again["keys_equal"], again["commit_ts"]) == (30, None)
 
 
-def test_only_the_keys_asked_for(cluster: Cluster) -> None:
+def test_only_the_requested_keys_are_restored(cluster: Cluster) -> None:
     before = cluster.contents()
     done = put_back(cluster, "--start-key", b"k1".hex(), "--end-key", b"k2".hex())
     assert done.code == 0, done.stderr
@@ -111,7 +111,7 @@ def test_only_the_keys_asked_for(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_many_keys_come_in_files(
+def test_a_large_restore_is_ingested_as_sst_files(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
@@ -136,7 +136,7 @@ def test_many_keys_come_in_files(
         assert cluster.contents() == expected
 
 
-def test_many_keys_need_their_writers_to_rest(
+def test_a_large_restore_requires_other_clients_to_stop_writing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
@@ -155,9 +155,7 @@ def test_many_keys_need_their_writers_to_rest(
     assert cluster.contents(ignored=[locks[0].start_ts]) == before
 
 
-def test_writers_that_do_not_rest_are_told(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_writes_are_reported(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
     load = as_new._OverwriteRun._load
 
@@ -176,9 +174,7 @@ def test_writers_that_do_not_rest_are_told(
 
 
 @pytest.mark.parametrize("has_committed", [False, True])
-def test_after_a_killed_run_the_next_one_ends_what_it_began(
-    cluster: Cluster, has_committed: bool
-) -> None:
+def test_the_next_run_completes_a_killed_restore(cluster: Cluster, has_committed: bool) -> None:
     with PdClient(cluster.pd_address) as pd:
         killed = Transaction(StoreClient(pd), pd.tso(), [*_BEFORE.items(), (b"k29x", None)], 1)
         killed.prewrite()
@@ -205,7 +201,7 @@ def test_an_interrupt_leaves_no_locks(cluster: Cluster, monkeypatch: pytest.Monk
     assert cluster.contents() == before
 
 
-def test_a_signal_does_not_break_a_commit_off(
+def test_a_signal_does_not_interrupt_a_commit(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -215,7 +211,7 @@ def test_a_signal_does_not_break_a_commit_off(
     assert (cluster.locks(), cluster.contents()) == ({}, _BEFORE)
 
 
-def test_a_backup_of_another_cluster_is_told_of(
+def test_a_backup_of_another_cluster_causes_a_warning(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert put_back(cluster, "--dry-run").stderr == ""

@@ -1,4 +1,6 @@
-"""Rows of TiDB's tables put back: with their indexes, and only where they still fit."""
+"""Tests that `restore --as-new` restores rows with their indexes, and only if
+the schema matches.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +156,7 @@ def test_a_table_that_was_altered_is_refused(
     assert put_back(cluster, "--filter", "!test.orders", "--filter", "test.p*").code == 0
 
 
-def test_a_table_that_is_altered_meanwhile_is_left_as_it_is(
+def test_a_table_altered_during_the_restore_is_left_unchanged(
     cluster: Cluster, night: Night, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     info = copy.deepcopy(night[1]["orders"])
@@ -185,7 +187,7 @@ def test_a_table_that_was_truncated_or_dropped_is_refused(cluster: Cluster, nigh
     assert "was truncated, or dropped and re-created" in put_back(cluster).stderr
 
 
-def test_keys_that_cut_a_table_are_refused_where_it_has_indexes(
+def test_a_key_range_covering_part_of_an_indexed_table_is_refused(
     cluster: Cluster, night: Night
 ) -> None:
     tables = night[1]
@@ -200,7 +202,7 @@ def test_keys_that_cut_a_table_are_refused_where_it_has_indexes(
     assert put_back(cluster, *window("plain")).code == 0
 
 
-def test_tables_do_not_come_to_a_cluster_without_tidb(night: Night, tmp_path: Path) -> None:
+def test_tables_are_not_restored_into_a_cluster_without_tidb(night: Night, tmp_path: Path) -> None:
     shutil.copytree(night[0] / "r", tmp_path / "r")
     with Cluster(tmp_path, stores=1) as cluster:
         refused = put_back(cluster)

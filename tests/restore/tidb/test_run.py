@@ -1,4 +1,4 @@
-"""Tables come into a cluster in use, under new ids and names."""
+"""Tests that `restore --tidb` restores tables into a running cluster under new IDs and names."""
 
 from __future__ import annotations
 
@@ -109,7 +109,9 @@ def expected_orders(table_id: int) -> dict[bytes, bytes]:
     return expected
 
 
-def test_rows_and_indexes_come_under_new_ids_and_a_new_name(made: Made, tmp_path: Path) -> None:
+def test_rows_and_indexes_are_restored_under_new_ids_and_a_new_name(
+    made: Made, tmp_path: Path
+) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
         before = cluster.contents()
         rename = ("--filter", "shop.orders", "--rename", "shop.orders=old.orders")
@@ -143,7 +145,9 @@ def test_a_table_of_many_regions_is_written_by_several_processes(
         assert encode_key(row_key(new_id, number(10))) in begins
 
 
-def test_a_damaged_backup_is_named_and_its_table_gets_no_name(made: Made, tmp_path: Path) -> None:
+def test_a_corrupt_file_is_reported_and_its_table_does_not_get_its_final_name(
+    made: Made, tmp_path: Path
+) -> None:
     copied = tmp_path / "backups"
     shutil.copytree(made.repository, copied)
     row_files = sorted((copied / "all").rglob("*write*.sst"), key=lambda path: path.stat().st_size)
@@ -159,7 +163,7 @@ def test_a_damaged_backup_is_named_and_its_table_gets_no_name(made: Made, tmp_pa
         assert ("shop", "orders") not in tidb.tables
 
 
-def test_a_database_comes_with_its_partitions(made: Made, tmp_path: Path) -> None:
+def test_a_database_is_restored_with_its_partitions(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
         done = restore(made, cluster, sql, "--rename", "shop=shop2", "--filter", "shop.*")
         assert done.code == 0, done.stderr
@@ -172,7 +176,7 @@ def test_a_database_comes_with_its_partitions(made: Made, tmp_path: Path) -> Non
             ]
 
 
-def test_what_is_there_is_refused_before_anything_is_created(made: Made, tmp_path: Path) -> None:
+def test_existing_tables_are_refused_before_anything_is_created(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
         tidb.tables["Shop", "Orders"] = {}
         refused = restore(made, cluster, sql)
@@ -186,7 +190,9 @@ def test_what_is_there_is_refused_before_anything_is_created(made: Made, tmp_pat
         assert not any(each.startswith("CREATE") for each in sql.statements)
 
 
-def test_a_table_that_tidb_finds_wrong_does_not_get_its_name(made: Made, tmp_path: Path) -> None:
+def test_a_table_that_fails_tidbs_check_does_not_get_its_final_name(
+    made: Made, tmp_path: Path
+) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
         tidb.problem = "index iv lacks a row"
         done = restore(made, cluster, sql, "--filter", "shop.orders")
@@ -197,7 +203,7 @@ def test_a_table_that_tidb_finds_wrong_does_not_get_its_name(made: Made, tmp_pat
         assert f"DROP TABLE `shop`.`{name}`; DROP DATABASE `shop`" in done.stderr
 
 
-def test_a_table_that_is_created_otherwise_is_refused_and_dropped(
+def test_a_table_created_with_a_different_definition_is_refused_and_dropped(
     made: Made, tmp_path: Path
 ) -> None:
     orders, *others = made.models
@@ -214,7 +220,7 @@ def test_a_table_that_is_created_otherwise_is_refused_and_dropped(
         assert tidb.tables.keys() == {("shop", "by_id"), ("shop", "passing")}
 
 
-def test_what_cannot_be_asked_for(made: Made, tmp_path: Path) -> None:
+def test_invalid_options_are_refused(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, _, sql):
         for options, why in (
             (("--filter", "mysql.*"), "is a TiDB system table"),
@@ -229,7 +235,7 @@ def test_what_cannot_be_asked_for(made: Made, tmp_path: Path) -> None:
             assert why in refused.stderr
 
 
-def test_new_names_are_never_passed_over(made: Made, tmp_path: Path) -> None:
+def test_rename_without_tidb_is_refused(made: Made, tmp_path: Path) -> None:
     for where in (("--to", tmp_path / "new"), ("--pd", "127.0.0.1:1")):
         refused = bkctl("restore", "--storage", made.repository, *where, "--rename", "shop=old")
         assert refused.code == 2
@@ -239,7 +245,7 @@ def test_new_names_are_never_passed_over(made: Made, tmp_path: Path) -> None:
         )
 
 
-def test_keys_that_are_written_in_another_way_are_refused(made: Made, tmp_path: Path) -> None:
+def test_a_different_collation_setting_is_refused(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path, collations="False") as (cluster, _, sql):
         refused = restore(made, cluster, sql)
         assert refused.code == 2
@@ -255,7 +261,7 @@ def test_a_user_who_may_not_check_tables_is_refused_first(made: Made, tmp_path: 
         assert not any(each.startswith("CREATE") for each in sql.statements)
 
 
-def test_a_failure_says_what_stands_there(made: Made, tmp_path: Path) -> None:
+def test_a_failure_prints_the_sql_that_drops_incomplete_tables(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
 
         def answer(statement: str) -> Rows:

@@ -1,4 +1,4 @@
-"""Makes what the tests here read: small repositories as a release of bkctl leaves them.
+"""Creates the compatibility test data: small repositories written by one release of bkctl.
 
     python -m tests.system.compatibility.make BKCTL NAME
 
@@ -13,7 +13,7 @@ BKCTL is the program of that release; NAME.tar.zst, beside this file, then holds
     pairs        of the raw store: first, and second where the release could
     unfinished   first and second, and runs that ended half-way
 
-Names of the machine, and of its folders, are taken out.
+The machine's host name and directory names are removed.
 """
 
 from __future__ import annotations

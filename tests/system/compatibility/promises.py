@@ -1,9 +1,9 @@
-"""What users of a release build on: its options, and the fields of its JSON documents.
+"""Records the public interface of a release: its options, and the fields of its JSON output.
 
     python -m tests.system.compatibility.promises NAME
 
-writes NAME.promises.json, beside this file, with the program that `import bkctl` finds: that of the
-release which the commit NAME is. NAME.tar.zst has what the documents are about.
+This writes NAME.promises.json in this directory. It uses the program that `import bkctl` finds,
+which must be the release at commit NAME. NAME.tar.zst has the data that the JSON output describes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a release stored, unpacked; and what its stores held, as commands tell it."""
+"""Unpacks the repositories that an earlier release wrote, and provides their expected contents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All that a release offered is still there: options, exit codes, and the fields of documents."""
+"""Tests that the options, exit codes and JSON fields of earlier releases still exist."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NO_DEFAULT = {"--resolve-locks"}
 
 
 @pytest.mark.parametrize(("release", "command"), COMMANDS)
-def test_options_are_what_they_were(release, command):
+def test_options_of_earlier_releases_are_unchanged(release, command):
     today = {name: told for names, told in options()[command].items() for name in names.split()}
     for names, then in PROMISED[release]["options"][command].items():
         for name in names.split():
@@ -38,7 +38,7 @@ def test_options_are_what_they_were(release, command):
 
 
 @pytest.mark.parametrize("release", PROMISED)
-def test_documents_have_the_fields_that_they_had(release: str, tmp_path: Path):
+def test_json_output_keeps_the_fields_of_earlier_releases(release: str, tmp_path: Path):
     today = documents(release, tmp_path, "--no-resolve-locks")
     for command, then in PROMISED[release]["documents"].items():
         now = today[command]

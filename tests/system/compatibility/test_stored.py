@@ -1,7 +1,7 @@
-"""All that earlier releases stored opens whole, and today's backups build on it.
+"""Tests that backups of earlier releases are valid, readable and usable as base backups.
 
-Each NAME.tar.zst here was made by the release that the commit NAME is, by its own `bkctl backup`
-and `bkctl merge`, from the sample stores of `python -m tests.system.compatibility.make BKCTL NAME`.
+Each NAME.tar.zst here was created by the release at commit NAME, with its own `bkctl backup` and
+`bkctl merge`, from the sample stores of `python -m tests.system.compatibility.make BKCTL NAME`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def chain(stored: Stored, tmp_path: Path) -> Path:
     return shutil.copytree(stored.folder / "chain", tmp_path / "chain")
 
 
-def test_a_chain_is_listed_shown_whole_and_can_be_read(stored: Stored) -> None:
+def test_a_chain_can_be_listed_shown_verified_and_read(stored: Stored) -> None:
     chain = stored.folder / "chain"
     listed = bkctl("list", "--storage", chain, "--json").document["backups"]
     found = [(each["name"], each["state"], each["base"], each["orphan"]) for each in listed]
@@ -50,7 +50,7 @@ def test_a_chain_is_listed_shown_whole_and_can_be_read(stored: Stored) -> None:
         assert scanned(chain, end) == stored.pairs(end)
 
 
-def test_keys_are_got_deleted_ones_are_not(stored: Stored) -> None:
+def test_get_finds_existing_keys_but_not_deleted_ones(stored: Stored) -> None:
     first, third = stored.pairs("first"), stored.pairs("third")
     long = max(third, key=lambda key: len(third[key]))
     gone = min(first.keys() - third.keys())
@@ -78,7 +78,7 @@ def test_a_chain_is_restored(stored: Stored, tmp_path: Path) -> None:
     assert rows == stored.pairs("third")
 
 
-def test_a_chain_is_built_on_and_merged(stored: Stored, chain: Path) -> None:
+def test_a_chain_can_be_extended_and_merged(stored: Stored, chain: Path) -> None:
     done = stored.backup(chain, "last", "last", "--incremental", "--resolve-locks")
     assert (done.code, done.document["base"]) == (0, "third"), done.stderr
     assert done.document["ranges"]["done"] == done.document["ranges"]["total"]
@@ -98,7 +98,7 @@ def test_a_chain_is_copied_and_kept_by_prune(stored: Stored, tmp_path: Path) -> 
     assert found == dict.fromkeys(ENDS[:3], "keep")
 
 
-def test_an_encrypted_chain_is_read_and_built_on(stored: Stored, tmp_path: Path) -> None:
+def test_an_encrypted_chain_can_be_read_and_extended(stored: Stored, tmp_path: Path) -> None:
     chain = shutil.copytree(stored.folder / "encrypted", tmp_path / "chain")
     assert bkctl("verify", "--all", "--level", "deep", "--storage", chain, *CIPHER).code == 0
     assert scanned(chain, "second", *CIPHER) == stored.pairs("second")
@@ -107,7 +107,7 @@ def test_an_encrypted_chain_is_read_and_built_on(stored: Stored, tmp_path: Path)
     assert scanned(chain, "third", *CIPHER) == stored.pairs("third")
 
 
-def test_pairs_of_a_raw_store_are_read_and_built_on(stored: Stored, tmp_path: Path) -> None:
+def test_a_rawkv_chain_can_be_read_and_extended(stored: Stored, tmp_path: Path) -> None:
     pairs = shutil.copytree(stored.folder / "pairs", tmp_path / "pairs")
     backups = [path.name for path in sorted(pairs.iterdir())]
     assert bkctl("verify", "--all", "--level", "deep", "--storage", pairs).code == 0
@@ -118,14 +118,14 @@ def test_pairs_of_a_raw_store_are_read_and_built_on(stored: Stored, tmp_path: Pa
     assert scanned(pairs, "third") == stored.pairs("second", "raw")
 
 
-def test_keys_that_the_map_did_not_have_are_missed_and_taken_in_full(
+def test_keys_absent_from_the_region_map_are_a_gap_that_the_next_backup_fills(
     stored: Stored, tmp_path: Path
 ) -> None:
     check_gap(stored, shutil.copytree(stored.folder / "gaps", tmp_path / "gaps"), "second")
 
 
 @pytest.mark.parametrize("stored", ["22f579b", "a50a00a", "3d9e572"], indirect=True)
-def test_keys_that_were_led_elsewhere_are_missed_and_taken_in_full(
+def test_keys_led_by_another_store_are_a_gap_that_the_next_backup_fills(
     stored: Stored, tmp_path: Path
 ) -> None:
     check_gap(stored, shutil.copytree(stored.folder / "elsewhere", tmp_path / "gaps"), "third")

@@ -1,6 +1,7 @@
-"""What runs of earlier releases left unfinished is taken up again, and ends as one begun today.
+"""Tests that unfinished backups and merges of earlier releases resume with the correct result.
 
-Runs were cut off by SIGKILL and SIGTERM, or ended with exit code 4 on a lock; see `test_stored`.
+They were interrupted by SIGKILL or SIGTERM, or exited with code 4 because of a transaction lock.
+See `test_stored` for how the data was created.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def finished_files(backup: Path) -> set[str]:
         ("killed-raw", "second", ("--raw",)),
     ],
 )
-def test_a_backup_goes_on_where_it_ended(
+def test_an_interrupted_backup_is_resumed(
     name: str, end: str, more: tuple[str, ...], stored: Stored, unfinished: Path, fresh: Fresh
 ) -> None:
     finished = finished_files(unfinished / name)
@@ -99,7 +100,9 @@ def test_a_backup_goes_on_where_it_ended(
 
 
 @pytest.mark.parametrize("stored", RELEASES[:1], indirect=True)
-def test_what_the_base_has_no_keys_of_is_taken_in_full(stored: Stored, tmp_path: Path) -> None:
+def test_keys_that_the_base_does_not_cover_are_backed_up_in_full(
+    stored: Stored, tmp_path: Path
+) -> None:
     repository = shutil.copytree(stored.folder / "gaps", tmp_path / "gaps")
     window = ("--start-ts", stored.end_ts("first"), "--no-resolve-locks")
     begun = stored.backup(repository, "b", "last", *window)
@@ -124,7 +127,7 @@ def test_a_range_for_which_the_raft_log_has_more_is_read_again(unfinished: Path)
     assert kept == [second]
 
 
-def test_a_merge_goes_on_where_it_ended(stored: Stored, unfinished: Path) -> None:
+def test_an_interrupted_merge_is_resumed(stored: Stored, unfinished: Path) -> None:
     finished = finished_files(unfinished / "killed-merge")
     merge = ("merge", "second", "--storage", unfinished, "--jobs", 1, "--json")
     done = bkctl(*merge, "--name", "killed-merge", "--resume")

@@ -1,7 +1,7 @@
-"""Has bkctl read nothing as columns, and do all in this process (`tests.support.inline_execution`).
+"""Makes bkctl read without vectorization, and in this process (`tests.support.inline_execution`).
 
-So `default` is read record by record where the store has values in blob files, all else by
-RocksDB's iterator.
+The default CF is then read record by record if the store has values in blob files. Everything else
+is read with RocksDB's iterator.
 """
 
 from __future__ import annotations

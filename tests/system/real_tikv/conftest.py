@@ -1,4 +1,4 @@
-"""What these tests share: real clusters, each unpacked once."""
+"""Fixtures with the stores of real clusters, each unpacked once."""
 
 from __future__ import annotations
 

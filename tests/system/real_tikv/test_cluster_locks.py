@@ -1,4 +1,6 @@
-"""The locks that clients left in a real TiKV, resolved by a stand-in that serves its records."""
+"""Tests resolving the locks that clients left in a real TiKV, through a mock
+cluster with its data.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ pytestmark = pytest.mark.thorough
 _START = b"zz/lock/"
 
 
-def test_a_nightly_backup_passes_them_and_is_exact(tmp_path: Path) -> None:
+def test_a_backup_resolves_leftover_locks_and_is_exact(tmp_path: Path) -> None:
     (store,) = unpack("one", tmp_path / "real")
     (tmp_path / "cluster").mkdir()
     shutil.move(store / "db", tmp_path / "cluster" / "store-1")

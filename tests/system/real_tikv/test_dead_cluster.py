@@ -1,4 +1,4 @@
-"""A dead cluster of a real TiKV, by the shortest commands there are."""
+"""Tests backing up the stores of an offline real TiKV cluster with minimal command lines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def stores(unpacked):
     return unpacked("dead3")
 
 
-def test_the_folder_of_all_stores_is_enough(stores, tmp_path):
+def test_the_parent_directory_of_all_stores_is_enough(stores, tmp_path):
     repository = tmp_path / "last"
     done = bkctl("backup", "--db", stores[0].parent, "--storage", repository)
     assert done.code == 0, done.stderr
@@ -39,7 +39,7 @@ def test_a_pattern_needs_no_quotes(stores, tmp_path):
 
 
 @pytest.mark.usefixtures("at_once")
-def test_what_a_lone_survivor_has_comes_with_a_word(stores, tmp_path):
+def test_a_single_surviving_store_needs_allow_minority_and_is_flagged(stores, tmp_path):
     asked = ("backup", "--db", stores[2], "--storage", tmp_path / "last")
     assert bkctl(*asked).code == 3
     done = bkctl(*asked, "--allow-minority", "--json")
@@ -49,7 +49,7 @@ def test_what_a_lone_survivor_has_comes_with_a_word(stores, tmp_path):
 
 
 @pytest.mark.usefixtures("at_once")
-def test_locks_wait_for_who_can_end_them_where_that_is_asked_for(stores, tmp_path):
+def test_locks_fail_the_backup_with_no_resolve_locks(stores, tmp_path):
     asked = ("backup", "--db", stores[0].parent, "--storage", tmp_path / "last")
     assert bkctl(*asked, "--no-resolve-locks").code == 4
 
@@ -65,7 +65,9 @@ def test_locks_wait_for_who_can_end_them_where_that_is_asked_for(stores, tmp_pat
         ),
     ),
 )
-def test_what_the_pages_say_to_type_saves_a_real_one(page, section, published, stores, tmp_path):
+def test_the_documented_commands_back_up_a_real_offline_cluster(
+    page, section, published, stores, tmp_path
+):
     typed = blocks_below(ROOT / page, section)
     assert typed
     (tmp_path / "mnt").symlink_to(stores[0].parent)

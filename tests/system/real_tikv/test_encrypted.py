@@ -1,4 +1,4 @@
-"""A real TiKV's store, encrypted at rest: what its own backup says is in it, or an error."""
+"""Tests that backups of a real TiKV store encrypted at rest match TiKV's own backups, or fail."""
 
 from __future__ import annotations
 
@@ -137,9 +137,7 @@ def decrypted(store: Path, key: Path, plain: Path) -> Path:
 
 
 @pytest.mark.parametrize("jobs", some(2, soak=(1,)))
-def test_windows_count_as_tikv_counts_them(
-    shown: Path, key: Path, tmp_path: Path, jobs: int
-) -> None:
+def test_backup_totals_match_tikvs(shown: Path, key: Path, tmp_path: Path, jobs: int) -> None:
     for window in windows():
         if window["name"] not in WINDOWS:
             continue
@@ -149,7 +147,7 @@ def test_windows_count_as_tikv_counts_them(
 
 
 @pytest.mark.parametrize("name", WINDOWS)
-def test_windows_are_the_same_by_rocksdb(
+def test_backups_read_through_rocksdb_are_the_same(
     shown: Path, key: Path, tmp_path: Path, opened: list[Path], name: str
 ) -> None:
     """It reads them out of files in memory."""
@@ -189,7 +187,7 @@ def test_rocksdb_reads_the_same_of_the_decrypted_store(
     assert sum(map(len, found[0][0].values())) > 17_000
 
 
-def test_what_was_acknowledged_last_is_there(shown: Path, key: Path) -> None:
+def test_the_last_acknowledged_write_is_backed_up(shown: Path, key: Path) -> None:
     acked = {raw_key: (value, ts) for raw_key, value, ts in acked_writes(NAME)}
     assert acked
     with Source(SourceOptions(shown, master_key=key)) as source:
@@ -202,7 +200,7 @@ def test_what_was_acknowledged_last_is_there(shown: Path, key: Path) -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_chain_is_whole_and_comes_back(shown: Path, key: Path, tmp_path: Path) -> None:
+def test_a_chain_is_valid_and_can_be_restored(shown: Path, key: Path, tmp_path: Path) -> None:
     named = {window["name"]: window for window in windows()}
     repository, at = tmp_path / "r", ["--storage", tmp_path / "r"]
     key_options = ["--master-key", key]
@@ -227,7 +225,7 @@ def test_a_chain_is_whole_and_comes_back(shown: Path, key: Path, tmp_path: Path)
 
 
 @pytest.mark.usefixtures("at_once")
-def test_keys_that_are_missing_or_wrong_are_one_line(
+def test_missing_or_wrong_encryption_keys_give_a_one_line_error(
     store: Path, key: Path, tmp_path: Path
 ) -> None:
     window = {"start_ts": 0, "end_ts": 1, "start_key": "", "end_key": ""}
@@ -270,7 +268,7 @@ def seal_with_kms(path: Path) -> None:
 
 
 @pytest.mark.parametrize("dictionaries", [True, False], ids=["dictionaries", "files"])
-def test_flipped_and_cut_bytes_are_never_backed_up_wrong(
+def test_bit_flips_and_truncation_never_give_a_wrong_backup(
     store: Path, key: Path, tmp_path: Path, dictionaries: bool
 ) -> None:
     rng = random.Random(ROUNDS)

@@ -1,4 +1,4 @@
-"""Backups of real stores, and of a chain, come back through a living cluster as TiKV had them."""
+"""Tests that backups of real stores, restored into a running cluster, match the original data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 MIDDLE = 440000000000500000
 
 
-def test_a_real_store_comes_back_as_tikv_counted_it(unpacked: Unpacked, tmp_path: Path) -> None:
+def test_a_restored_real_store_matches_tikvs_totals(unpacked: Unpacked, tmp_path: Path) -> None:
     window = next(window for window in truth("one")["windows"] if window["name"] == "mid")
     keys = ["--start-key", window["start_key"], "--end-key", window["end_key"]]
     _backup(unpacked("one")[0], tmp_path, "--end-ts", window["end_ts"], *keys)
@@ -43,7 +43,7 @@ def test_a_tidb_chain_is_verified_and_restored_to_pd(unpacked: Unpacked, tmp_pat
 
 
 @pytest.mark.parametrize(("name", "api_version"), [("raw-V1TTL", 1), ("raw-V2", 2)])
-def test_raw_pairs_come_back(
+def test_rawkv_data_is_restored(
     name: str, api_version: int, unpacked: Unpacked, tmp_path: Path
 ) -> None:
     _backup(unpacked(name)[0], tmp_path, "--raw")
@@ -53,7 +53,7 @@ def test_raw_pairs_come_back(
 
 
 @pytest.mark.parametrize("name", some(soak=("mvcc-long",)))
-def test_a_chain_comes_back_as_of_its_end(name: str, tmp_path: Path) -> None:
+def test_a_chain_is_restored_as_of_its_end(name: str, tmp_path: Path) -> None:
     shared_chain(name, tmp_path / "backups", cuts=(0, MIDDLE, END))
     lines = read_oracle(require_shared() / "stores" / f"{name}.oracle")
     line = next(line for line in lines if (line.start_ts, line.end_ts) == (0, END))

@@ -1,4 +1,6 @@
-"""A lock whose transaction's end was in a damaged file is no reason to show what was before it."""
+"""Tests that a locked key's old value is not backed up if the lock's outcome is
+in a corrupt file.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ def sst_files(db_dir: Path, family: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("options", some(("--wait-locks", "1s"), soak=((),)))
-def test_what_it_locks_is_lost_with_it(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_a_locked_key_is_reported_as_lost_if_its_primary_is_lost(
+    tmp_path: Path, options: tuple[str, ...]
+) -> None:
     (store,) = unpack("one", tmp_path)
     settle_files(store / "db")
     repository = tmp_path / "repo"

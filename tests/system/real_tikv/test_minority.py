@@ -1,4 +1,4 @@
-"""What was taken from a minority of voters: no base of a chain, and never mixed with the rest."""
+"""Tests that data backed up without a Raft quorum is never treated as complete in a chain."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def back_up(stores: list[Path], repository: Path, *given: object) -> tuple[int, 
     return done.code, done.stdout, done.stderr
 
 
-def test_what_a_minority_may_lack_is_never_told_to_be_there(
+def test_a_backup_without_a_quorum_is_never_reported_as_complete(
     unpacked: Unpacked, tmp_path: Path
 ) -> None:
     stores, repository = unpacked("dead3"), tmp_path / "repository"

@@ -1,4 +1,4 @@
-"""Real stores after a loss of power: kv logs that end early, and what the raft log holds of it."""
+"""Tests real stores after a power loss, whose truncated WAL must be completed from the Raft log."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def cut(path: Path, size: int) -> None:
         file.truncate(size)
 
 
-def test_what_the_kv_log_lost_is_taken_from_the_raft_log(tmp_path: Path) -> None:
+def test_writes_lost_from_the_wal_are_recovered_from_the_raft_log(tmp_path: Path) -> None:
     (store,) = unpack("one", tmp_path)
     assert kv_log(store).name == "000043.log"
     for size in (None, 1_677_594):
@@ -65,7 +65,7 @@ def test_what_the_kv_log_lost_is_taken_from_the_raft_log(tmp_path: Path) -> None
         assert {replica["replica"] for replica in report["replicas"]} == {"complete"}
 
 
-def test_what_neither_log_has_is_refused_as_tikv_refuses_it(tmp_path: Path) -> None:
+def test_a_store_with_writes_missing_from_both_logs_is_refused_as_by_tikv(tmp_path: Path) -> None:
     (store,) = unpack("one", tmp_path)
     cut(kv_log(store), 1_094_083)
     code, report, _ = back_up(store, "one")
@@ -78,7 +78,7 @@ def test_what_neither_log_has_is_refused_as_tikv_refuses_it(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("name", "number"), STORES)
-def test_random_cuts_lose_nothing_that_the_raft_log_has(
+def test_random_truncation_loses_nothing_that_the_raft_log_has(
     tmp_path: Path, name: str, number: int
 ) -> None:
     store = unpack(name, tmp_path)[number]

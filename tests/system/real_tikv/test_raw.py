@@ -1,4 +1,4 @@
-"""Raw stores of a real TiKV: the counts, bytes and checksums of its own backup."""
+"""Tests that RawKV backups of a real TiKV have the counts, sizes and checksums of TiKV's own."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ pytestmark = pytest.mark.thorough
     ("name", "jobs"),
     some(("raw-V1", 1), ("raw-V1TTL", 2), soak=(("raw-V1", 2), ("raw-V1TTL", 1))),
 )
-def test_raw_pairs_count_as_tikv_counts_them(
-    unpacked: Unpacked, tmp_path: Path, name: str, jobs: int
-) -> None:
+def test_rawkv_totals_match_tikvs(unpacked: Unpacked, tmp_path: Path, name: str, jobs: int) -> None:
     (store,) = unpacked(name)
     options = ["--db", store, "--region-map", "store", "--raw", "--jobs", jobs, "--name", "b"]
     done = bkctl("backup", *options, "--storage", tmp_path / "repo", "--json")
@@ -39,7 +37,9 @@ def test_raw_pairs_count_as_tikv_counts_them(
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("jobs", some(2, soak=(1,)))
-def test_raw_pairs_of_v2_are_those_that_live(unpacked: Unpacked, tmp_path: Path, jobs: int) -> None:
+def test_an_api_v2_rawkv_backup_has_only_live_keys(
+    unpacked: Unpacked, tmp_path: Path, jobs: int
+) -> None:
     (store,) = unpacked("raw-V2")
     repository = tmp_path / "repo"
     options = ["--db", store, "--region-map", "store", "--raw", "--jobs", jobs, "--name", "b"]

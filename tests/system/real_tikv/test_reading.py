@@ -1,4 +1,4 @@
-"""Keys out of backups of a real TiKV: those that it acknowledged, or had alive."""
+"""Tests reading acknowledged writes and live RawKV keys from backups of a real TiKV."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows of a real TiDB, as `bkctl scan` and `bkctl get` show them, are what SQL said of them."""
+"""Tests that `bkctl scan` and `bkctl get` print a real TiDB's rows as SQL queries returned them."""
 
 from __future__ import annotations
 

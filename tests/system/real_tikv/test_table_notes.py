@@ -1,4 +1,4 @@
-"""What is noted of a file's records is what a real TiKV noted of them."""
+"""Tests that the SST table properties that bkctl computes match those of a real TiKV."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.real_tikv.conftest import Unpacked
 pytestmark = pytest.mark.thorough
 
 
-def test_notes_are_those_of_tikv(unpacked: Unpacked) -> None:
+def test_table_properties_match_tikvs(unpacked: Unpacked) -> None:
     most_versions = []
     for store in unpacked("dead3"):
         for path in (store / "db").glob("*.sst"):

@@ -1,4 +1,4 @@
-"""Tables of a real TiDB: their CREATE statements are its own, and so are values in their rows."""
+"""Tests that CREATE statements and row values match those that a real TiDB produces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A store of a real TiKV with Titan on, as it is by default: TiKV's own backups are the truth."""
+"""Tests backups of a real TiKV store with Titan enabled (the default) against
+TiKV's own backups.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ def options(window: dict[str, Any]) -> list[object]:
 
 
 @pytest.mark.parametrize(("way", "jobs"), some(("columns", 2), ("rows", 1), soak=(("columns", 1),)))
-def test_windows_are_those_of_tikv(tmp_path: Path, store: Path, way: str, jobs: int) -> None:
+def test_backups_match_tikvs(tmp_path: Path, store: Path, way: str, jobs: int) -> None:
     for window in truth("titan")["windows"]:
         if window["name"] not in WINDOWS:
             continue

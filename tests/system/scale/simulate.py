@@ -1,10 +1,10 @@
-"""Simulates large clusters, and prints the figures of docs/clusters.md.
+"""Simulates large clusters, and prints the measurements for docs/clusters.md.
 
     python -m tests.system.scale.simulate [--regions 1000000] [--stores 3 100 1000] [--folder DIR]
 
-Each step runs in a process of its own, whose time and peak of memory are told. Its map has three
-peers a region, leaders spread evenly, regions in no order. Nothing is stored but the maps, a small
-store, and descriptions of backups without their files.
+Each step runs in a process of its own, whose time and peak memory are reported. The Region map has
+three peers per Region, evenly spread leaders, and Regions in no order. Only the maps, a small store
+and backup metadata without data files are stored.
 """
 
 from __future__ import annotations

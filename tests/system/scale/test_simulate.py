@@ -1,4 +1,4 @@
-"""The simulation runs, small, and what it tells is what the tool itself says."""
+"""Runs the large-cluster simulation at a small scale, and checks its results against bkctl."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ from bkctl.storage.url import open_storage, parse_storage
 from tests.system.scale import simulate
 
 
-def test_a_simulated_map_is_whole_and_its_leaders_are_spread(tmp_path: Path) -> None:
+def test_a_simulated_region_map_is_complete_and_its_leaders_are_balanced(tmp_path: Path) -> None:
     path = tmp_path / "map.json"
     simulate.write_map(path, 300, 3)
     region_map = RegionMap.build(pd.load(path))
@@ -19,7 +19,7 @@ def test_a_simulated_map_is_whole_and_its_leaders_are_spread(tmp_path: Path) -> 
     assert [led.count(store) for store in (1, 2, 3)] == [100, 100, 100]
 
 
-def test_a_described_backup_is_one_that_can_be_read(tmp_path: Path) -> None:
+def test_simulated_backup_metadata_can_be_read(tmp_path: Path) -> None:
     path, repository = tmp_path / "map.json", tmp_path / "repository"
     simulate.write_map(path, 300, 3)
     simulate.describe_backup(path, 1, repository)

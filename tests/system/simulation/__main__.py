@@ -1,4 +1,6 @@
-"""Lives of stores by the thousand: `python -m tests.system.simulation --nights 3000 --seed 1`."""
+"""Runs many random store simulations: `python -m tests.system.simulation
+--nights 3000 --seed 1`.
+"""
 
 from __future__ import annotations
 

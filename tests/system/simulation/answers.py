@@ -1,4 +1,4 @@
-"""Asks backups for what they have, and holds it against what the cluster answered."""
+"""Reads the contents of backups, and compares them with the reference model."""
 
 from __future__ import annotations
 

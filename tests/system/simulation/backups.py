@@ -1,4 +1,4 @@
-"""Takes a backup by the command line, and holds it against what is true."""
+"""Takes a backup through the command line, and compares it with the expected data."""
 
 from __future__ import annotations
 

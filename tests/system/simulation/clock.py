@@ -1,4 +1,4 @@
-"""The time of a life, which bkctl takes for its machine's."""
+"""The simulated clock, which bkctl uses in place of the system clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What happens to a store by day."""
+"""Simulation steps that change a store between backups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is done to a repository between two nights."""
+"""Simulation steps that maintain a repository between two scheduled backups."""
 
 from __future__ import annotations
 

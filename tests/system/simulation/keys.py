@@ -1,4 +1,4 @@
-"""The keys that there are in every life, and what they are called."""
+"""The keys that every simulation uses, and their names."""
 
 from __future__ import annotations
 

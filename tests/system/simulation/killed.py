@@ -1,4 +1,4 @@
-"""A backup that is killed, which takes a process of its own, and a second."""
+"""Runs a backup that is killed, which needs a separate process and about a second."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A store's life: what there is of it at a moment.
+"""The current state of a simulated store. One simulated history of a store is called a life.
 
-The steps that make it go on are functions, each with dice of its own, so that a life stays the same
-in its other steps where one is left out.
+Each step that advances it is a function with its own random generator, so that removing one step
+does not change the others.
 """
 
 from __future__ import annotations

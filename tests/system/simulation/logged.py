@@ -1,8 +1,9 @@
-"""A store of three, whose raft logs are read: what it has depends on what a loss of power left.
+"""Simulates one of three stores, whose data depends on the Raft logs left by a power loss.
 
-Each region's log ends with entries of which this store does not know whether they were committed.
-Some were, and were acknowledged; after the restart it has those, and of the others what the cluster
-decided. A backup may have any of that, as of any entry that is in doubt; the next one knows.
+Each Region's log ends with entries whose commit status this store does not know. Some were
+committed and acknowledged. After the restart the store has those, and the others as the cluster
+decided. A backup may reflect the state at any of the uncertain entries; the next backup knows the
+outcome.
 """
 
 from __future__ import annotations

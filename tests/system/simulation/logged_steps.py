@@ -1,4 +1,4 @@
-"""What happens to a store whose raft logs are read, and what is typed at night."""
+"""Simulation steps that change and back up a store whose Raft logs are read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is typed at night: one backup of a store, in one of many ways."""
+"""Simulation steps that take one scheduled backup of a store, with varying options."""
 
 from __future__ import annotations
 

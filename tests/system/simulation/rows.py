@@ -1,4 +1,4 @@
-"""What a restored directory shows to TiKV as of a moment, read with RocksDB alone."""
+"""Reads the data that TiKV would see in a restored directory at a timestamp, using only RocksDB."""
 
 from __future__ import annotations
 

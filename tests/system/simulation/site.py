@@ -1,4 +1,6 @@
-"""What an operator has: repositories, a clock, a command line; and what backups ought to say."""
+"""The simulated operator's repositories, clock and command line, and the
+expected backup contents.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps that lives are made of: drawn by a seed, lived, and left out while it still fails."""
+"""Generates simulation steps from a seed, runs them, and minimizes a failing sequence."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A store's directory, and what comes to it from outside of transactions.
+"""A simulated store's directory, and the changes to it that bypass transactions.
 
-Collection, dropped tables, ingested files and regions that come and go leave no record of their
-own: RocksDB just has other data afterwards.
+GC, dropped tables, ingested files, and added or removed Regions leave no record of their own:
+RocksDB simply has different data afterwards.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A few random lives of stores: what backups show is what the store showed."""
+"""Runs a few random store simulations, and checks that the backups match the store."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NIGHTS = 6
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(1, 1 + rounds(1, 100)))
-def test_backups_of_a_life_show_what_its_store_showed(kind: str, seed: int) -> None:
+def test_backups_of_a_simulated_store_match_its_data(kind: str, seed: int) -> None:
     with inline():
         end = live(draw(seed, NIGHTS, KINDS[kind]), [])
     assert end.wrong is None, "\n".join([str(end.wrong), *end.told])

@@ -1,7 +1,8 @@
-"""What the cluster answers: every version of every key, kept apart from any store.
+"""The reference model: every version of every key, kept independently of any store.
 
-A version is there until garbage collection takes it, or until its whole range goes. Of a moment
-that collection has passed over, two answers are right: what was true then, and what is left of it.
+A version exists until GC removes it, or until its entire key range is deleted. For a timestamp
+before the GC safe point, two answers are accepted: the data at that time, and the part of it that
+remains.
 """
 
 from __future__ import annotations
