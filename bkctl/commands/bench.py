@@ -202,10 +202,10 @@ def bench(
 
 
 def _chosen(name: str, text: str | None, known: Sequence[str]) -> list[str]:
-    """Parse `text`, the comma-separated value of the option `name`, into a list of choices from
-    `known`.
+    """Parse the comma-separated value `text` of the option `name` into a list of words.
 
-    The word "all" selects every choice except "own". Raise UsageError for an unknown choice.
+    Each word must be in `known`, or UsageError is raised. The word "all" stands for all of `known`
+    except "own", the choice that benchmarks the user's own store.
     """
     words = [word.strip() for word in (text or "").split(",") if word.strip()]
     for word in words:

@@ -36,7 +36,7 @@ class JobRange(Protocol):
 
     @property
     def region(self) -> JobRegion:
-        """The Region that contains the range."""
+        """The Region that this key range lies in."""
 
     @property
     def raw_start_key(self) -> bytes:
@@ -52,7 +52,7 @@ class JobFile(Protocol):
 
     @property
     def cf(self) -> str:
-        """The column family."""
+        """The column family whose data this backup file holds."""
 
     @property
     def total_kvs(self) -> int:
@@ -179,7 +179,10 @@ class Listener:
         """
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
-        """Receive statistics about the calls to backup storage since the previous report."""
+        """Handle new statistics about calls to the backup storage, such as reads and uploads.
+
+        `counts` covers only the calls made since this method was last called.
+        """
 
 
 class Listeners(Listener):

@@ -60,13 +60,13 @@ class PrivateFolder:
         *,
         kept: str = "",
     ) -> None:
-        """Create a temporary directory in `base` whose name starts with `prefix`.
+        """Create a temporary directory whose name starts with `prefix`.
 
         - `base`: the parent directory. It defaults to the system's temporary directory.
-        - `making`: a context manager that wraps the creation and converts its errors, by default
-          to StorageError.
-        - `kept`: the name of a subdirectory whose files the `leave` method preserves for the next
-          bkctl process. If an earlier process preserved such files, they are reused.
+        - `making`: the error handler. The directory is created inside `with making(base)`, which by
+          default converts OSError to StorageError.
+        - `kept`: the name of a subdirectory for files that a later run can reuse; see `leave`.
+          If an earlier run left such files, its directory is taken over instead of creating one.
         """
         base = Path(base or tempfile.gettempdir())
         self._kept = kept
@@ -96,10 +96,10 @@ class PrivateFolder:
         self._release()
 
     def leave(self) -> None:
-        """Clean up the temporary directory, but keep the files that the next bkctl run can reuse.
+        """Clean up like `close`, but leave the subdirectory `kept` for the next bkctl run to reuse.
 
-        These are the files in the subdirectory that was passed to the constructor as `kept`. If it
-        is empty or missing, the entire temporary directory is removed.
+        `kept` is the constructor's argument. If that subdirectory has no files, the whole temporary
+        directory is removed.
         """
         if self._folder < 0:
             return
@@ -146,13 +146,12 @@ def remove_leftovers(base: Path, prefix: str) -> None:
 
 
 def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
-    """Take over a temporary directory in which an earlier bkctl run left files for reuse.
+    """Find and take over a temporary directory that an earlier bkctl run left in `base`.
 
-    The files must be in its subdirectory `kept`. The directory is renamed, so that a surviving
-    subprocess of the earlier run cannot write to it.
+    Its name must start with `prefix`, and its subdirectory `kept` must contain files. It is
+    renamed, so that a leftover subprocess of the earlier run cannot write to it.
 
-    Return a tuple of the new path, the directory's descriptor and its lock file's descriptor.
-    Return None if there is no such directory.
+    Return (new path, directory descriptor, lock file descriptor), or None if none was found.
     """
     ours = re.compile(rf"{re.escape(prefix)}{_RANDOM}")
     names: list[str] = []
@@ -178,9 +177,10 @@ def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int]
 
 
 def _clear_except(folder: int, kept: str) -> bool:
-    """Empty a temporary directory, except for its lock file and the subdirectory `kept`.
+    """Delete everything in the open directory `folder` except its lock file and the subdirectory
+    named `kept`, and return True.
 
-    If that subdirectory is empty or missing, remove nothing and return False.
+    If that subdirectory is empty or missing, delete nothing and return False.
     """
     try:
         with opened_folder(kept, folder) as inner:
@@ -246,9 +246,9 @@ def _lock_owner_file(folder: int) -> int:
 
 @contextlib.contextmanager
 def _opened_base(base: Path) -> Iterator[int]:
-    """Open the directory that holds the temporary directories, and yield its descriptor.
+    """Open `base`, the parent of bkctl's temporary directories, and yield its file descriptor.
 
-    `base` may be a symbolic link, because the user chooses it.
+    A symbolic link is followed, since the user may well specify one as the work directory.
     """
     descriptor = os.open(base, OPEN_FOLDER & ~os.O_NOFOLLOW)
     try:

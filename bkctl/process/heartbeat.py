@@ -115,5 +115,5 @@ class Watchdog:
         self._checked_at, self._beats = now, beats
 
     def begin(self) -> None:
-        """Restart the timer that measures how long the worker has sent no heartbeat."""
+        """Reset `silence`, the time since the worker process's last heartbeat, to zero."""
         self._checked_at, self._beats, self.silence = self._clock(), self._heartbeats.beats, 0.0

@@ -153,7 +153,11 @@ class Activity:
         self._ticks = -1
 
     def goes_on(self) -> bool:
-        """Return whether the process is active now or has used CPU time since the last call."""
+        """Return whether the monitored process shows signs of life.
+
+        It does if one of its threads is running or waiting for disk I/O, or if it has used CPU time
+        since the previous call. Also return True if /proc cannot be read.
+        """
         ticks, before = 0, self._ticks
         try:
             for task in self._tasks.iterdir():

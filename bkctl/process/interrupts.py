@@ -37,15 +37,15 @@ def settle() -> None:
 
 @contextlib.contextmanager
 def settling() -> Iterator[None]:
-    """Protect a command's last step, such as finalizing a backup, from termination signals.
+    """Keep Ctrl-C and other termination signals from interrupting a command's last step, such as
+    finalizing a backup.
 
-    Signals that arrive during the block are held. If the block succeeds, they are ignored, as are
-    all later ones. If it fails, they are handled afterwards. Keep the block short, because it
-    cannot be interrupted.
-
-    A signal mask would not work here: Python runs the handler in the main thread, even if another
-    thread receives the signal.
+    Run the step in the `with` block, and keep it short. If the step succeeds, the command is done,
+    so signals are ignored from then on, including any that arrived meanwhile. If the step raises,
+    those signals are delivered afterwards.
     """
+    # A signal mask would not work here: Python runs the handler in the main thread, even if
+    # another thread receives the signal.
     global _is_settling
     _is_settling = True
     try:
@@ -60,23 +60,24 @@ def settling() -> Iterator[None]:
 
 
 def unsettle() -> None:
-    """Stop ignoring termination signals, so that a new command can be interrupted."""
+    """Undo `settle`: let termination signals interrupt the next command that this process runs."""
     global _settled
     _settled = False
     _waiting.clear()
 
 
 def ignore_signals() -> None:
-    """Ignore termination signals for the rest of the process's life.
+    """Ignore Ctrl-C and other termination signals until this process exits.
 
-    Python removes its own handlers during shutdown, when a signal could still kill the process.
+    Call this just before exiting, so that a signal during Python's shutdown cannot kill the process
+    and change its exit code.
     """
     for signum in _SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
 
 
 def is_settled() -> bool:
-    """Return whether termination signals are ignored because the command's result is decided."""
+    """Return whether the command has finished its work and now ignores termination signals."""
     return _settled
 
 
@@ -101,11 +102,11 @@ def handled_by(handler: Callable[[int, FrameType | None], None]) -> Iterator[Non
 
 @contextlib.contextmanager
 def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
-    """Turn termination signals into exceptions during the block, so that cleanup code runs.
+    """Raise an exception when a termination signal arrives in the `with` block, so that cleanup
+    code runs.
 
-    `errors` maps each signal number to its exception class. Signals are ignored once the command's
-    outcome is final. If Python discards the exception (in a finalizer or a weak reference
-    callback), the signal is sent again shortly afterwards.
+    `errors` maps each signal number to the exception class to raise. Nothing is raised after the
+    command has finished its work and called `settle`.
     """
 
     def unwind(signum: int, frame: FrameType | None) -> None:
@@ -113,6 +114,8 @@ def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
             raise errors[signum]
 
     def again(dropped: sys.UnraisableHookArgs) -> None:
+        # Python discards exceptions raised in a finalizer or a weak reference callback. If that
+        # happened to one of ours, send its signal again shortly afterwards.
         lost = [signum for signum, error in errors.items() if dropped.exc_type is error]
         if lost:
             threading.Timer(_AGAIN_SECONDS, os.kill, (os.getpid(), lost[0])).start()

@@ -64,11 +64,11 @@ class JobDone(Struct, frozen=True):
 
 
 class Again(Enum):
-    """How much of a task (job) may be retried after the worker process that ran it has died.
+    """Which part of a job may be retried after the worker process that ran it has died.
 
-    - UNBEGUN: only the work that had not started. The started work may have caused the crash.
-    - ALL: the entire task. This is used if the worker's machine was lost.
-    - NOTHING: no retry. This is used if no worker is left.
+    - UNBEGUN: only the part that the worker had not started, because the rest may crash again.
+    - ALL: the entire job. The worker's machine was lost, so the job was not at fault.
+    - NOTHING: no part, because no worker is left to run it.
     """
 
     UNBEGUN = "unbegun"
@@ -130,7 +130,7 @@ class WorkerPool:
 
     @property
     def free(self) -> int:
-        """The number of additional jobs that could start immediately."""
+        """How many more jobs could be submitted now without having to wait for a worker."""
         working = sum(worker.job is not None for worker in self._workers if not worker.retiring)
         return max(0, self.size - working - len(self._queue))
 
@@ -142,8 +142,8 @@ class WorkerPool:
     def adjust_with(self, new_size: int) -> None:
         """Set the maximum number of worker processes to `new_size`.
 
-        As in TiKV's backup thread pool, a request to shrink the pool by ten workers or fewer is
-        ignored.
+        The pool grows by any amount, but shrinks only if `new_size` is more than ten below its
+        current size. TiKV's backup thread pool behaves the same way.
         """
         if self.size >= new_size and self.size - new_size <= MAX_IDLE_WORKERS:
             return
@@ -158,10 +158,11 @@ class WorkerPool:
             self._start()
 
     def start_ahead(self, jobs: int) -> None:
-        """Prepare the pool to run `jobs` jobs in parallel, with at most one worker per core.
+        """Size the pool for `jobs` parallel jobs, up to one per CPU core, and start the workers
+        early.
 
-        The workers start immediately if this process can be forked safely, so call this before any
-        thread is started.
+        Call this before starting any thread. Only a single-threaded process can fork the workers
+        now; otherwise they start when jobs are submitted.
         """
         count = min(jobs, cores())
         if processes.can_fork():
@@ -179,13 +180,14 @@ class WorkerPool:
         self._dispatch()
 
     def heartbeat(self) -> None:
-        """Record that the pool is in use, so that `check_active` does not stop
-        its workers as idle.
-        """
+        """Restart the pool's idle timer, after which `check_active` stops all workers."""
         self._last_active = self._clock()
 
     def check_active(self, idle_threshold: float) -> None:
-        """Stop all workers and set the size to 0 if no job has run for `idle_threshold` seconds."""
+        """Shut the pool down if it has been idle for `idle_threshold` seconds.
+
+        All workers are stopped, and the pool's size becomes 0.
+        """
         if self.busy:
             self.heartbeat()
         elif self._clock() - self._last_active >= idle_threshold:
@@ -221,9 +223,10 @@ class WorkerPool:
     def _wait(
         self, timeout: float, events: list[PoolEvent], also: Sequence[Connection] = ()
     ) -> bool:
-        """Wait once for messages from the workers, and append the resulting events to `events`.
+        """Run one round of the pool's event loop, waiting up to `timeout` seconds for messages.
 
-        Then kill stuck workers and assign queued jobs. Return whether any connection was readable.
+        Append the workers' messages to `events`, kill stuck workers, and hand out queued jobs.
+        Return whether data arrived from a worker or on one of the extra connections in `also`.
         """
         sources = {worker.connection: worker for worker in self._workers}
         readable = wait([*sources, *also], timeout)
@@ -237,7 +240,10 @@ class WorkerPool:
         return bool(readable)
 
     def dismiss(self) -> None:
-        """Ask idle workers to exit, without waiting; only `close` may be called afterwards."""
+        """Ask the idle workers to exit, and return without waiting for them.
+
+        The pool cannot be used after this, except to call `close`.
+        """
         for worker in self._workers:
             if worker.is_idle:
                 worker.stop()
@@ -265,7 +271,9 @@ class WorkerPool:
         self._workers.clear()
 
     def _resize_workers(self) -> None:
-        """Start or retire workers to bring their number toward `size`."""
+        """Start workers for queued jobs, up to the pool's `size`, and stop
+        surplus ones once idle.
+        """
         active = [worker for worker in self._workers if not worker.retiring]
         idle_first = sorted(active, key=lambda worker: worker.job is not None)
         for worker in idle_first[: max(0, len(active) - self.size)]:

@@ -60,10 +60,10 @@ def can_fork() -> bool:
 
 
 def start_shielded(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
-    """Start a child process that runs `target`, with signals blocked during its startup.
+    """Start and return a child process that runs `target(*args)`, safe from Ctrl-C during startup.
 
-    A signal therefore cannot kill the child before it is ready, or leave it half-started. `target`
-    must be a module-level function, and must first call this module's `begin`.
+    The child starts with termination signals blocked. `target` must be a module-level function, and
+    must first call `processes.begin`, which unblocks them.
     """
     global _lifeline
     # Check each time, because threads may have started since the last call.
@@ -104,9 +104,10 @@ def _exit_on_shortage(error: BaseException | None) -> None:
 
 
 def begin() -> None:
-    """Initialize a child process: ignore terminal signals, and exit when the parent exits.
+    """Set up a new child process of bkctl. Call this first in the child.
 
-    From here on, SIGTERM terminates the process silently.
+    The child then ignores Ctrl-C and SIGHUP, which the main bkctl process handles. It exits
+    silently on SIGTERM, and also when the main process exits.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -126,9 +127,10 @@ def begin() -> None:
 
 
 def _silence_libraries() -> None:
-    """Discard the stderr output of native libraries, but keep Python's.
+    """Discard what native (C or C++) libraries write to stderr in this child process.
 
-    The parent reports a crash in one line instead.
+    Python's `sys.stderr` keeps working. If a library crashes, the user sees a one-line error from
+    the main bkctl process instead of the library's own output.
     """
     try:
         if sys.stderr.fileno() != _STDERR:
@@ -152,11 +154,12 @@ def _end_with_thread(args: threading.ExceptHookArgs) -> None:
 
 
 def _abort_with_threads() -> None:
-    """Make the process abort if a new thread dies during its startup.
+    """Make this process abort, instead of hanging, if a new thread runs out of memory as it starts.
 
-    The thread that started it would otherwise wait forever. The dying thread may have no memory
-    left to run Python code.
+    `Thread.start` would wait forever for such a thread. Any other exception that Python cannot
+    raise, such as one in a finalizer, also aborts the process.
     """
+    # Use C's abort as the hook: the dying thread may have no memory left to run Python code.
     abort = ctypes.CDLL(None).abort
     abort.argtypes = [ctypes.py_object]
     sys.unraisablehook = abort
@@ -166,8 +169,8 @@ class ProcessExit(NamedTuple):
     """A description of how a child process exited.
 
     - `how`: the text for error messages, such as "killed by SIGSEGV".
-    - `is_crash`: whether a native library crashed, which suggests corrupt input. An abort while
-      memory or threads are scarce does not count as a crash.
+    - `is_crash`: true if native code crashed, which suggests that it read a corrupt file. It is
+      false for a SIGABRT that a lack of memory or threads can explain.
     """
 
     how: str
@@ -197,11 +200,12 @@ def _likely_shortage() -> MemoryError | NoThreadError | None:
 
 
 def end_all() -> None:
-    """Kill all remaining child processes, and stop multiprocessing's resource tracker.
+    """Kill all remaining child processes, so that none outlives the bkctl command.
 
-    A child can remain if a signal arrived between starting and recording it. This ensures that a
-    finished command leaves no processes. The tracker restarts on demand.
+    This includes the resource tracker, a helper process that `multiprocessing` starts whenever it
+    needs one.
     """
+    # A child can remain if a signal arrived between starting it and recording it.
     for process in multiprocessing.active_children():
         process.kill()
         process.join()

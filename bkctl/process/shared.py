@@ -23,12 +23,12 @@ _kept: list[Any] = []
 
 
 def shared(kind: Any) -> Any:
-    """Allocate a zeroed value of the ctypes type `kind` in memory shared with child processes.
+    """Return a zeroed instance of the ctypes type `kind`, in memory shared with child processes.
 
-    The value is deliberately never freed. A signal that interrupts the freeing would corrupt the
-    allocator of `multiprocessing`.
+    The memory stays allocated until this process exits.
     """
     value = RawValue(kind)
+    # Never free it: a signal that interrupted the freeing would corrupt multiprocessing's heap.
     _kept.append(value)
     return value
 
@@ -58,7 +58,9 @@ class Heartbeats:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the worker is waiting for an operation that has its own timeout."""
+        """Whether the worker is inside `with waiting()`, where a pause in
+        heartbeats is expected.
+        """
         return bool(self._shared.waits)
 
     @property
@@ -67,7 +69,9 @@ class Heartbeats:
         return bytes(self._shared.current_item).decode("utf-8", "ignore")
 
     def own(self) -> None:
-        """Make the calling thread the only one that can send heartbeats."""
+        """Accept heartbeats only from the calling thread, which should be the
+        worker's main thread.
+        """
         self._owner = threading.get_ident()
 
     def beat(self) -> None:
@@ -79,9 +83,11 @@ class Heartbeats:
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Tell the parent that the worker may send no heartbeats while it waits in the block.
+        """Mark the `with` block as a long wait, during which this worker process sends no
+        heartbeats.
 
-        This has no effect outside the worker's main thread.
+        The parent process then allows more time before it kills the worker as stuck. This has no
+        effect outside the worker's main thread.
         """
         if threading.get_ident() != self._owner:
             yield

@@ -30,20 +30,20 @@ _ENDING_SECONDS = 10.0
 
 
 class Rest(Protocol):
-    """The work, such as uploads, that continues in the background after a worker process has run a
-    task.
+    """The unfinished remainder of a job, such as its uploads, which a worker process completes in
+    the background.
 
-    The worker can start its next task before this work is done.
+    Meanwhile, the worker can start its next job.
     """
 
     def fileno(self) -> int:
-        """Return a file descriptor that becomes readable when the background work may have
-        progressed.
-        """
+        """Return a file descriptor to wait on. When it becomes readable, call `tell`."""
 
     def tell(self) -> bool:
-        """Report the background work's progress to the parent process, and return whether it is
-        done.
+        """Send any new results of the job's background work, such as uploads, to the parent
+        process.
+
+        Return True once all of that work is finished.
         """
 
 
@@ -56,11 +56,11 @@ class WorkerTarget(Protocol):
     def __call__(
         self, job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]
     ) -> Rest | None:
-        """Run the task `job` in the worker process.
+        """Run `job` in the worker process.
 
-        `emit` sends an event or error to the parent process, and `cancelled` returns whether the
-        task should stop. Return the work that continues in the background, or None if the task is
-        complete. An uncaught exception crashes the worker.
+        Call `emit` to send an event or error to the parent process, and `cancelled` to check
+        whether to stop early. Return None if the job is complete, or a `Rest` if part of it, such
+        as an upload, continues in the background. An uncaught exception ends the worker process.
         """
 
 
@@ -104,7 +104,9 @@ class Worker:
 
     @property
     def jobs(self) -> list[Any]:
-        """All unfinished jobs of the worker, oldest first."""
+        """The worker's unfinished jobs, oldest first: those still finishing in the background, then
+        the current one.
+        """
         return [*self.ending, *([] if self.job is None else [self.job])]
 
     def stop(self) -> None:

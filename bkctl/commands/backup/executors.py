@@ -53,10 +53,11 @@ class Executors(OptionGroup, frozen=True):
     ] = None
 
     def choice(self, **others: object) -> DaskChoice | None:
-        """Return the settings for running the backup on a Dask cluster, or None to run it locally.
+        """Parse --executor and --cluster into the settings for a backup on Dask workers.
 
-        `others` holds the values of the options that cannot be used with Dask, by option name.
-        Raise UsageError if Dask is selected and one of these options is set.
+        Return None if the backup runs on this machine. `others` maps the name of each option that
+        Dask does not support, such as `db`, to its value. Raise UsageError if the user combined
+        such an option with Dask.
         """
         if self.executor == "local":
             if self.cluster is not None:
@@ -74,8 +75,9 @@ class Executors(OptionGroup, frozen=True):
         for name, value in others.items():
             if value:
                 option_name = "--" + name.replace("_", "-")
+                alternative = _INSTEAD[name]
                 raise UsageError(
-                    f"{option_name} cannot be used with --executor dask://; {_INSTEAD[name]}"
+                    f"{option_name} cannot be used with --executor dask://; {alternative}"
                 )
         from bkctl.backup.dask.cluster_file import read_cluster
 
@@ -131,13 +133,18 @@ def executor_for(
 
 
 def _refuse_secrets(request: BackupRequest) -> None:
-    """Raise UsageError if the request contains storage credentials or an encryption key."""
+    """Raise UsageError if the backup request holds secrets that would reach Dask without TLS.
+
+    The secrets are the storage credentials and the backup encryption key. Call this only for an
+    unencrypted connection.
+    """
     found = [name for name, _ in request.storage.options if name in _SECRET_OPTIONS]
     if request.cipher is not None:
         found.append("the backup encryption key")
     if found:
+        secret_name = found[0]
         raise UsageError(
-            f"{found[0]} would be sent to the Dask workers unencrypted; use --executor "
+            f"{secret_name} would be sent to the Dask workers unencrypted; use --executor "
             "dask+tls://HOST:PORT. Storage credentials can also be set in the workers' "
             "environment instead of the URL"
         )

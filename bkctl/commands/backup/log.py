@@ -130,8 +130,9 @@ def load_report_table_names(report: Report, storage: StorageSpec, cipher: Cipher
 
 
 def _log_replicas(report: Report) -> None:
-    """Warn if the backed-up replicas of some Regions may be missing writes that the cluster
-    acknowledged.
+    """Warn if the backup may lack recent writes to some Regions.
+
+    This can happen if a Region was read from a replica that is not known to be up to date.
     """
     unconfirmed = [each for each in report.replicas if each.replica != "complete"]
     if not unconfirmed:

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 class Following(OptionGroup, frozen=True):
     """Incremental backups
 
-    The options that decide whether a backup is incremental, and how changes are found.
+    The options that choose between a full and an incremental backup, and how an incremental backup
+    finds the changed keys.
     """
 
     incremental: Annotated[
@@ -343,9 +344,11 @@ class BackupOptions(OptionGroup, frozen=True):
         return stores
 
     def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
-        """Return whether to resolve transaction locks.
+        """Return whether the backup should resolve the locks of unfinished transactions itself.
 
-        The default is to do so only for stopped stores, whose locks no TiKV process will resolve.
+        Unless the user chose explicitly, it does so only in a local backup of stopped TiKV stores,
+        because no TiKV process will resolve their locks. --pd, --part, --skip-damaged and --raw
+        also turn this default off.
         """
         from bkctl.store.datadir.layout import is_in_use
 

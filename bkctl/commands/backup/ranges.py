@@ -159,10 +159,10 @@ def ranges(
 def _opened(
     opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
 ) -> Iterator[RenewableStores | None]:
-    """Open the TiKV stores that `opening` specifies, check that they have the column families to
-    back up, and yield them.
+    """Open the TiKV stores listed in `opening` and yield them, or yield None if the list is empty.
 
-    Yield None if no store was specified. `choice` is the value of --region-map.
+    Each store must have the column families that the backup would read. `choice` is the value of
+    --region-map.
     """
     if not opening:
         yield None
@@ -187,11 +187,11 @@ class _PlanOutput(Struct, frozen=True):
 
     - `plan`: the key ranges that a backup would read.
     - `refused`: the planned key ranges that conflict with the Region metadata in the stores.
-    - `plain`: whether the Region boundaries are unencoded keys.
+    - `plain`: true if the Regions' start and end keys are not memcomparable-encoded.
     - `regions`: the Regions that the plan was built from.
     - `replica_statuses`: the Raft status of the replicas in the stores.
-    - `chosen`: maps each Region ID to the ID of the store that the Region is read from, and the
-      reason. It is set if replica selection was run, which can also happen with a single store.
+    - `chosen`: for each Region ID, the ID of the store to read it from and why that store was
+      chosen. It is None if bkctl did not choose among replicas.
     """
 
     plan: Plan
@@ -240,10 +240,10 @@ def _make_plan(
 
 
 def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
-    """Return a function that turns the table names in the options into the key ranges to back up.
+    """Return a function that computes which key ranges to back up from a store's table schemas.
 
-    Table names can appear in --filter, --start-key and --end-key. The function looks them up in a
-    store's table schemas. Return None if no option contains a table name.
+    `wanted` is the parsed --filter. `read_window` resolves table names in --start-key and
+    --end-key. If both are None, no table has to be looked up, and the result is None.
     """
     if wanted is None and read_window is None:
         return None
@@ -267,11 +267,11 @@ def _with_tables(
     choose: Choose | None,
     work_dir: Path | None,
 ) -> _PlanOutput:
-    """Load TiDB table names from the stores for `bkctl ranges` to display, and return the plan to
-    print.
+    """Read the TiDB table schemas from the stores, so that `bkctl ranges` can print table names.
 
-    `choose` is a function that converts the table names in the options into key ranges. If it is
-    set, the returned plan is limited to those key ranges.
+    If the user selected tables by name, `choose` is a function that returns their key ranges, and
+    the result is `plan_output` limited to those ranges. Otherwise `plan_output` is returned
+    unchanged.
     """
     from bkctl.backup.plan.build_plan import may_have_schemas_in
 
@@ -354,7 +354,10 @@ def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:
 def _with_bytes(
     rows: Iterator[tuple[int | str | None, ...]],
 ) -> Iterator[tuple[int | str | None, ...]]:
-    """Add a size in bytes to each row of the backup plan, converted from PD's estimate in MiB."""
+    """Append a column to each row that `bkctl ranges` prints: the estimated size in bytes.
+
+    It is computed from the `approximate_size` column, which is in MiB.
+    """
     place = _COLUMNS.index("approximate_size")
     for row in rows:
         size = row[place]

@@ -69,10 +69,11 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
-    """Run `bkctl backup --part`, which backs up one store of a cluster, and print the result.
+    """Run `bkctl backup --part`: back up this machine's TiKV store, and print the result.
 
-    The other stores are backed up by separate bkctl processes, usually on other machines. Work that
-    is left to those processes is logged. `wait` is the value of --wait: how long to wait for them.
+    The cluster's other stores are backed up by their own bkctl processes, usually on other
+    machines. This function logs what the cluster backup still needs from them. `wait` is the value
+    of --wait, the longest time to wait for those processes.
     """
     from bkctl.backup.parts.part import take_store_backup
 

@@ -197,11 +197,14 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Find the set of options against which a top-level key of the configuration file is validated.
+    """Return the options to validate `key` against, for a key outside any command's section of the
+    configuration file.
 
-    A top-level key may belong to any bkctl command. `commands` yields each command's options by
-    name. Return the options of the first command that accepts `key`, or the options of all commands
-    if none does. `commands` is consumed lazily, because loading a command is slow.
+    Such a key is valid if any bkctl command has an option of that name. `commands` yields one
+    dictionary of options per command. Return the first dictionary that has the option. If none has
+    it, return all of them merged, so that the error message can suggest a similar name.
+
+    Loading a command is slow, so `commands` is read only as far as needed.
     """
     everywhere: dict[str, Any] = {}
     for known in commands:

@@ -32,11 +32,12 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
     """
 
     def compared(self) -> dict[str, object]:
-        """Return the option values that bkctl processes working on the same backup must agree on.
+        """Return the option values that must stay the same when another bkctl process joins or
+        resumes a backup.
 
-        A resumed backup, and each machine's `bkctl backup --part`, must use the same values as the
-        process that started the backup. These are the fields marked `COMPARED`. The result maps
-        each option name to its JSON value, and omits options that have their default value.
+        These options are the fields annotated with `COMPARED`. The result maps each option name,
+        without the leading dashes, to its value in JSON form. Options that have their default value
+        are left out.
         """
         found: dict[str, object] = {}
         for field in _fields(type(self)):

@@ -48,11 +48,12 @@ class GarbageCollection(OptionGroup, frozen=True):
     ] = None
 
     def safe_point(self, cluster: OnlineCluster | None, *, pd_has_other_use: bool) -> int | None:
-        """Return the cluster's GC safe point, taken from --gc-safe-point or fetched from PD.
+        """Return the cluster's GC safe point: --gc-safe-point if it is set, or else the value in
+        PD.
 
-        Return None if neither --gc-safe-point nor --pd is set. Setting both raises UsageError,
-        unless `pd_has_other_use` says that another option, such as --region-map pd, needs --pd. In
-        that case --gc-safe-point is used.
+        Return None if neither --gc-safe-point nor --pd is set. Raise UsageError if both are set,
+        since --pd would have no effect. Pass `pd_has_other_use=True` to allow both when another
+        option, such as --region-map pd, needs PD.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not pd_has_other_use:
@@ -66,10 +67,12 @@ class GarbageCollection(OptionGroup, frozen=True):
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 
     def hold(self, cluster: OnlineCluster | None) -> GcHold | None:
-        """Return an object that keeps a service GC safe point in PD, to delay GC during the backup.
+        """Return a `GcHold`, which stops TiKV's GC from removing versions that the backup still
+        needs.
 
-        Return None without --pd, with --gc-safe-point, or if --gc-ttl is 0. Raise UsageError if
-        --gc-ttl is invalid.
+        It does so by registering a service GC safe point in PD. Return None, leaving GC alone, if
+        --pd is not set, --gc-safe-point is set, or --gc-ttl is 0. Raise UsageError if --gc-ttl is
+        invalid.
         """
         seconds = duration("--gc-ttl", self.gc_ttl)
         if self.gc_safe_point is not None or cluster is None or not seconds:

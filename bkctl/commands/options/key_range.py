@@ -98,7 +98,7 @@ class KeyOptions(OptionGroup, frozen=True):
 
 @contextlib.contextmanager
 def _naming(option_name: str) -> Iterator[None]:
-    """Prefix any UsageError raised in the block with the option's name."""
+    """Put `option_name` in front of the message of any UsageError raised in the `with` block."""
     try:
         yield
     except UsageError as e:
@@ -207,10 +207,10 @@ def resolve_keyspace_id(
     """
     if not _is_number(keyspace):
         if pd is None:
-            pd_hint = "" if of_backup else "--pd URL, or "
+            pd_url_or = "" if of_backup else "--pd URL, or "
             raise UsageError(
                 f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
-                f"{pd_hint}the keyspace ID (see pd-ctl keyspace show name NAME)"
+                f"{pd_url_or}the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
         from bkctl.regions.keyspace_names import fetch_keyspace_id
 

@@ -39,10 +39,10 @@ StoreId = Annotated[
 
 @contextlib.contextmanager
 def naming_region_map(choice: str) -> Iterator[None]:
-    """Add the Region map's source to the message of any RegionMapError raised in the block.
+    """Make a RegionMapError from the `with` block say where the list of Regions came from.
 
-    The source is `choice`, the value of --region-map. It replaces the words "region map" at the
-    start of the message.
+    `choice` is the value of --region-map. For example, with `regions.json`, the message "region
+    map: ..." becomes "regions.json: ...".
     """
     try:
         yield

@@ -177,7 +177,7 @@ def check_region_map(choice: str) -> None:
     if choice != "store":
         raise UsageError(
             "when several stores are read, Regions must come from the stores' own records; "
-            "specify --region-map store"
+            "specify --region-map store to use the Region metadata in each store"
         )
 
 

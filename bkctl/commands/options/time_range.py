@@ -50,7 +50,7 @@ class Window(OptionGroup, frozen=True, dict=True):
 
     @property
     def start(self) -> int:
-        """The start timestamp, or 0 for a full backup."""
+        """The value of --start-ts as a TSO, or 0 if it is not set, which means a full backup."""
         return int(self.start_ts or 0)
 
     @cached_property

@@ -18,9 +18,10 @@ _MAX_DIGITS = 18
 
 
 def enable_fast_parsing(parameter: Any) -> Any:
-    """Make a Typer parameter parse simple values itself, and return the parameter.
+    """Speed up how a Typer option or argument converts its value, and return the same object.
 
-    This avoids Typer's slow import of pydantic.
+    bkctl's own code then converts simple types, such as strings and integers. Typer would import
+    pydantic to do that, which slows down startup.
     """
     parameter.get_runtime_param = _FastCoercion
     if getattr(parameter, "multiple", False):
@@ -29,8 +30,10 @@ def enable_fast_parsing(parameter: Any) -> Any:
 
 
 def _split_variable(text: str) -> list[str]:
-    """Split an environment variable's value into a list of words, but keep an
-    existing path intact.
+    """Split the environment variable of a repeatable option, such as BKCTL_DB, at whitespace.
+
+    If the whole text is the path of an existing file or directory, it is one value, even with
+    spaces.
     """
     return [text] if os.path.exists(text) else text.split()
 
@@ -73,7 +76,11 @@ class _FastCoercion:
 
 
 def _convert(value: Any, kind: Any, info: Any) -> Any:
-    """Convert `value` to type `kind`, or return None if Typer has to handle it."""
+    """Convert a command-line value to `kind`, the type that its option is declared with.
+
+    Return None if the type is not supported here or the value is invalid. The caller then falls
+    back to Typer's own conversion.
+    """
     if info.parser is not None:
         return info.parser(value)
     if kind is str:

@@ -28,10 +28,12 @@ def rate(name: str, text: str | None) -> int | None:
     """
     if text is None:
         return None
-    found = size(name, text)
-    if found < _LEAST_RATE:
-        raise UsageError(f"{name}: {found} bytes per second is too low; add a unit, as in 50MiB")
-    return found
+    bytes_per_second = size(name, text)
+    if bytes_per_second < _LEAST_RATE:
+        raise UsageError(
+            f"{name}: {bytes_per_second} bytes per second is too low; add a unit, as in 50MiB"
+        )
+    return bytes_per_second
 
 
 def duration(name: str, text: str) -> int:

@@ -205,10 +205,10 @@ def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: boo
 def _replicas(
     openings: list[SourceOptions], allow_minority: bool
 ) -> list[tuple[int, ReplicaStatus, bool]]:
-    """List the Region replicas in the stores as (store ID, Raft status, is selected) tuples.
+    """Open the TiKV stores and return one tuple for each Region replica in them.
 
-    The selected replica of a Region is the one that a backup would read. Raise SourceError if no
-    Raft log was read.
+    The tuple holds the store ID, the replica's Raft status, and whether a backup would read the
+    Region from this replica. Raise SourceError if the stores have no readable Raft log.
     """
     from bkctl.cluster.stores import open_stores
     from bkctl.commands.query.regions_cluster import list_replicas
@@ -235,10 +235,10 @@ def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
 
 
 def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
-    """Print the Regions in `loaded` in PD's JSON format, including overlapping and duplicate ones.
+    """Print every Region in `loaded` in PD's JSON format, even overlapping and duplicate ones.
 
-    `skipped` lists the Regions whose data the store does not hold. For those, only a count per
-    reason is logged.
+    `skipped` lists Regions that were left out because the store has their metadata but not their
+    data. Their number is logged, grouped by the reason for leaving them out.
     """
     from bkctl.regions import pd
 

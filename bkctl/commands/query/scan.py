@@ -98,9 +98,10 @@ def scan(
 
 
 class _LimitedScan:
-    """A scan of a key range in a backup chain that stops after `limit` keys.
+    """A scan that reads at most `limit` keys from a key range of a backup.
 
-    After the scan, it can report which key ranges remain unread and which ones no backup covers.
+    Afterwards, it can report which part of the range the limit cut off, and which parts were never
+    backed up.
     """
 
     def __init__(self, reader: ChainReader, start: bytes, end: bytes, limit: int) -> None:

@@ -206,10 +206,11 @@ def _document(result: MergeResult) -> dict[str, object]:
 
 
 def _state(result: MergeResult) -> str:
-    """Return the status word for the JSON output when no backups were merged.
+    """Return the word that explains, in the JSON output of `bkctl merge`, why nothing was merged.
 
-    It is "damaged" if the backup chain is corrupt, "planned" for a dry run, and "nothing" if the
-    chain has only one backup.
+    - "damaged": a backup to merge is corrupt.
+    - "planned": this was a dry run.
+    - "nothing": the full backup has no incremental backups to merge with.
     """
     if result.chain.findings:
         return "damaged"

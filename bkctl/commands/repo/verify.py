@@ -292,8 +292,8 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
     except UsageError as e:
         raise UsageError(f"--subset: {e}") from None
     if level is Level.SIZE or is_against:
-        conflict = "--against compares all keys" if is_against else "--level size reads no file"
-        raise UsageError(f"{conflict}, so --subset does not apply; remove --subset")
+        reason = "--against compares all keys" if is_against else "--level size reads no file"
+        raise UsageError(f"{reason}, so --subset does not apply; remove --subset")
     return subset
 
 
@@ -357,9 +357,11 @@ def _print_differences(page: Page, found: Verification) -> None:
 
 
 def _describe_later_changes(since: Since) -> Iterator[str]:
-    """Yield messages that count the keys that `verify --against` cannot compare with the store.
+    """Yield messages about keys that `bkctl verify --against` could not compare with the TiKV
+    store.
 
-    These keys have changed or expired since the backup, or were deleted at an unknown time.
+    There is one message, with the number of keys, for each cause: the keys were changed after the
+    backup, were deleted from the store, or have expired.
     """
     if since.changed:
         have = "has" if since.changed == 1 else "have"

@@ -260,10 +260,10 @@ def restore(
 def _window(
     keys: KeysOfKeyspace, backups: BackupChoice, name: str | None, cipher: Cipher | None
 ) -> tuple[bytes, bytes]:
-    """Return the start and end keys of the range to restore.
+    """Convert --start-key and --end-key into the start and end of the key range to restore.
 
-    A table name in a key is looked up in the backup. With --keyspace, both keys get the keyspace's
-    prefix.
+    If they name a table, as in `shop.orders_r7`, its ID is looked up in the backup's schemas. With
+    --keyspace, both keys get the keyspace's prefix.
     """
     keys.check_in_backup()  # report invalid options before reading the repository
     if keys.named:
@@ -286,8 +286,9 @@ def _window(
 def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:
     """Return the PD address of the cluster to restore into, or None to restore into a directory.
 
-    --pd counts only if it is on the command line. A value from the configuration file or the
-    environment may be meant for backups.
+    Only a --pd on the command line selects a cluster. An address in the configuration file or the
+    environment may be that of the cluster being backed up, which must not be written to by
+    accident.
     """
     if pd is None:
         return None
@@ -295,7 +296,8 @@ def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | Non
         if to is None:
             raise UsageError(
                 "no restore target: specify --to DIR, or the target cluster's --pd on the "
-                "command line"
+                "command line (a PD address from the configuration file or the environment is "
+                "never used as a restore target)"
             )
         return None
     if to is not None and not value_origin(ctx, "to"):

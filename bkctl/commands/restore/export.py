@@ -308,9 +308,9 @@ def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
-            what = "stores (--db)" if is_from_stores else "backups (--storage)"
+            source_kind = "stores (--db)" if is_from_stores else "backups (--storage)"
             raise UsageError(
-                f"{parameter.opts[0]} does not apply to an export from {what}; remove it"
+                f"{parameter.opts[0]} does not apply to an export from {source_kind}; remove it"
             )
 
 

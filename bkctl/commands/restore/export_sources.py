@@ -36,9 +36,10 @@ def open_chain_contents(
     encryption: Encryption,
     destination: Destination,
 ) -> contextlib.AbstractContextManager[Contents]:
-    """Return a context manager that opens the backup chain to export tables from.
+    """Return a context manager that opens the backup to export, with the backups it depends on.
 
-    If --resume is used without selecting a backup, the backup of the interrupted export is opened.
+    The user selects the backup by name or with --at. If neither is given and --resume is set, it is
+    the backup that the interrupted export was reading.
     """
     from bkctl.export.sources.from_chain import chain_contents
 
@@ -77,12 +78,14 @@ def stores_to_read(
     store_id: int | None,
     destination: Destination,
 ) -> BackupRequest:
-    """Build the settings for reading the TiKV stores that `bkctl export --db` exports from.
+    """Return the settings with which `bkctl export --db` reads TiKV stores.
 
-    They are returned as a `BackupRequest`, because an export reads stores in the same way as a
-    backup. `db` holds the --db paths, and `more` the extra paths that result when the shell expands
-    a --db pattern. `at` is the timestamp to read at. It defaults to now, or to the original
-    timestamp of a resumed export.
+    The result is a `BackupRequest`, because an export reads stores just as a backup does.
+
+    - `db`: the --db paths.
+    - `more`: further store paths from the positional arguments. The shell produces them when it
+      expands a pattern such as `--db /data/tikv*`.
+    - `at`: the TSO to read at. None means now, or with --resume, the interrupted export's TSO.
     """
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
@@ -118,9 +121,10 @@ def stores_to_read(
 
 
 def _regions(store_id: int | None) -> RegionMapLoader:
-    """Return a function that loads the Region map from the Region metadata in a TiKV store.
+    """Return a function that lists the Regions of a TiKV store, using the store's own metadata.
 
-    A RocksDB directory without Region metadata is treated as a single Region.
+    For a plain RocksDB directory, which has no Region metadata, the function returns one Region
+    that covers all keys.
     """
     by_store, single_region = region_map_loader("store", store_id), region_map_loader("none")
 

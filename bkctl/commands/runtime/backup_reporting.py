@@ -33,13 +33,14 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 
 
 class Watchers(Struct, frozen=True):
-    """The settings for reporting a command's result to the metrics file and the user's hooks.
+    """The settings for reporting a command's result to the metrics file and to the user's
+    --on-success and --on-failure shell commands.
 
-    - `command`: the command's name, which is the prefix of the metric names.
+    - `command`: the bkctl command's name, which is the prefix of the metric names.
     - `hooks`: the values of --metrics-file, --on-success and --on-failure.
-    - `is_raw`: whether the command takes a RawKV backup.
-    - `makes_backup`: whether the command creates a backup. If so, its result is a `Report`;
-      otherwise it is a `CommandOutcome`.
+    - `is_raw`: true for a backup of RawKV data.
+    - `makes_backup`: true if the command creates a backup, and so reports a `Report`. Other
+      commands report a `CommandOutcome`.
     """
 
     command: str
@@ -49,10 +50,11 @@ class Watchers(Struct, frozen=True):
 
 
 class Watch:
-    """A reporter that passes one command's result to the metrics file and the user's hooks.
+    """A reporter that writes a bkctl command's result to the metrics file and passes it to the
+    user's --on-success or --on-failure shell command.
 
-    The command stores its result in `report`. `failed` is a function that builds a report from an
-    error, for a command that fails before it has a result.
+    The bkctl command assigns its result to `report`. If it raises an error before doing so,
+    `failed(error)` is called to build the report.
     """
 
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
@@ -134,13 +136,13 @@ class Watch:
 
 @contextlib.contextmanager
 def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
-    """Run a command in the block, then write the metrics file and run the user's --on-success or
-    --on-failure hook.
+    """Wrap a bkctl command in a `with` block, and report its result when the block ends.
 
-    The command stores its result in the `report` attribute of the yielded object. If it fails
-    before that, the function `failed` builds a report from the error. An exception from the block
-    is re-raised afterwards. Raise UsageError before the block starts if the metrics file is not
-    writable.
+    Reporting means writing the metrics file and running the user's --on-success or --on-failure
+    shell command. Assign the result to `report` on the yielded object. If the block raises before
+    that, `failed(error)` builds the report. Exceptions propagate after the reporting.
+
+    Raise UsageError on entry if the metrics file is not writable.
     """
     watch = Watch(watchers, failed)
     error: BaseException | None = None

@@ -52,9 +52,10 @@ def record_result(
 
 @contextlib.contextmanager
 def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
-    """Run a command in the block, then write the metrics file and run the user's hook.
+    """Wrap a bkctl command in a `with` block, and report its result when the block ends.
 
-    An exception from the block is re-raised afterwards. Nothing is reported for a dry run.
+    Reporting means writing the metrics file and running the user's --on-success or --on-failure
+    shell command. Exceptions propagate after the reporting. A dry run is not reported.
     """
     command = ctx.info_name or ""
     if ctx.params.get("dry_run"):
@@ -128,9 +129,10 @@ def watch_options(hooks: Hooks) -> None:
 
 
 def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:
-    """Add --on-success, --on-failure and --metrics-file to `command`, and return it.
+    """Add the options --on-success, --on-failure and --metrics-file to `command`, and return it.
 
-    `empty_app` is an unused Typer app, which is needed to build the options.
+    Pass a new Typer app as `empty_app`. Typer builds options only as part of a command, so a
+    throwaway command is registered there and its options are copied.
     """
     empty_app.command()(flattened(watch_options))
     for parameter in typer.main.get_command(empty_app).params:

@@ -33,7 +33,9 @@ def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:
 
 
 def with_job_count_notice(listener: Listener, requested_jobs: int | None) -> Listener:
-    """Wrap a progress listener to tell the user if --jobs exceeds the number of tasks to run."""
+    """Extend a progress listener to log a notice if --jobs asks for more workers than there are key
+    ranges to process.
+    """
     return (
         listener
         if requested_jobs is None

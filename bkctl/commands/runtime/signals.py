@@ -36,11 +36,12 @@ class Stop:
 
 @contextlib.contextmanager
 def stop_on_signal() -> Iterator[Stop]:
-    """Let the block stop gracefully on a signal such as Ctrl-C, by yielding a flag for it to check.
+    """Yield a `Stop` flag that Ctrl-C or another termination signal sets, so that the code in the
+    `with` block can check it and stop cleanly.
 
-    The first signal only sets the `Stop` flag. A second signal raises CancelledError immediately.
-    If the block raises CancelledError(0), the 0 is replaced with the signal's number. Signals that
-    arrive after the block has completed are ignored.
+    A second signal raises CancelledError at once. If the code raises a CancelledError without a
+    signal number, the number of the received signal is filled in. Once the block has completed,
+    termination signals are ignored.
     """
     interrupts.unsettle()
     stop = Stop()

@@ -8,10 +8,11 @@ from bkctl.ui.terminal import log
 
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
-    """Warn that some backups were skipped when bkctl selected a backup for `latest` or --at.
+    """Warn about the backups that bkctl passed over while finding the one that `latest` or --at
+    refers to.
 
-    `corrupt_names` are the backups that were skipped because they are corrupt. `warnings` are
-    ready-made messages about backups that cover different data than the selected one.
+    `corrupt_names` are the names of corrupt backups. `warnings` are messages, logged unchanged,
+    about backups that cover different data than the one found.
     """
     from bkctl.repository.catalog.listing import skipped_warning
 

@@ -17,9 +17,10 @@ _PRIVATE, _GROUP_READABLE = 0o077, 0o027
 
 
 class _CurrentModes:
-    """The permissions that this process currently gives to the files that it creates.
+    """Process-wide state that records how bkctl has changed the umask.
 
-    `outside` is the user's original umask, or -1 if bkctl has not changed the umask.
+    - `outside`: the user's original umask, or -1 if bkctl has not changed it.
+    - `lets_group_read`: whether new files are readable by their Unix group.
     """
 
     outside = -1
@@ -39,7 +40,10 @@ def private_files() -> Iterator[None]:
 
 
 def let_group_read() -> None:
-    """Make new files group-readable until the enclosing `private_files` block ends."""
+    """Set the umask so that new files are readable by their Unix group.
+
+    Call this inside `with private_files()`, which restores the previous umask when it ends.
+    """
     _CurrentModes.lets_group_read = True
     os.umask(_GROUP_READABLE)
 
@@ -56,7 +60,11 @@ def outside_umask() -> int:
 
 @contextmanager
 def users_own_files() -> Iterator[None]:
-    """Restore the user's original umask for the duration of the block."""
+    """Give files created in the `with` block the user's usual permissions.
+
+    bkctl normally runs with its own, restrictive umask. This switches back to the user's original
+    umask until the block ends.
+    """
     if _CurrentModes.outside == -1:
         yield
         return

@@ -74,9 +74,10 @@ class _Level(Struct):
 
 
 def _empty(levels: list[_Level]) -> OSError | None:
-    """Recursively remove the listed entries of a directory, and return the first error, if any.
+    """Recursively delete the entries in `levels[0].left` from the open directory `levels[0]`.
 
-    `levels` is the stack of open directories. It must initially hold only the top directory.
+    `levels` must have exactly one element, and is used as the stack of open directories. Deletion
+    continues after an error. Return the first error, or None.
     """
     # Iterative, because the tree may be arbitrarily deep.
     problem: OSError | None = None
