@@ -175,13 +175,13 @@ def _prepare_lock_resolution(
     context: RunContext,
     lost: Sequence[Span] = (),
 ) -> BackupTask:
-    """Prepare the workers to resolve transaction locks, and return their updated settings (`task`).
+    """Return the workers' settings (`task`), prepared for resolving transaction locks in `ranges`.
 
-    Nothing changes if lock resolution is disabled. For an offline cluster, the settings get a map
-    from keys to the stores that hold them, to find each transaction's primary key.
+    The settings are unchanged if lock resolution is disabled. For an offline cluster, workers are
+    told which store to consult for each transaction's primary key.
 
-    The key ranges `lost` to corruption are left out of that map. If a transaction's primary key is
-    in one of them, a missing commit record proves nothing about its outcome.
+    `lost` are the key ranges that are unreadable because of corruption. No store is consulted for a
+    primary key in these ranges, because its commit record may have been lost too.
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
@@ -197,12 +197,12 @@ def _prepare_lock_resolution(
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
-    """Return each Region's key range with the store in which to look up transaction status for it.
+    """Return each Region's key range, labeled with the store to consult for transaction status
+    there.
 
-    That store has the Region's selected replica. Regions outside the backup's key range are
-    included, because a transaction's primary key can be anywhere. Regions without a Raft quorum are
-    included only with `allow_minority`, which accepts that nothing more will ever be known about
-    their transactions.
+    That is the store whose replica was selected for backup. Regions outside the backup's key range
+    are included, because a transaction's primary key can be anywhere. Regions without a Raft quorum
+    may lack commits, so they are included only with `allow_minority`.
     """
     excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
     numbers = chosen.numbers
@@ -214,11 +214,10 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
 
 
 def _staging_cipher(job: Job) -> Cipher | None:
-    """Return a random cipher with which to encrypt temporary backup files, or None.
+    """Return a random cipher that keeps an encrypted store's data out of plaintext temporary files.
 
-    It keeps the data of an encrypted store from being written to local disk in plaintext. Return
-    None if no store is encrypted, if the backup itself is encrypted, or if files are staged at
-    their destination.
+    Return None if none is needed: no store is encrypted, the backup files are encrypted anyway, or
+    the temporary files are written inside the backup storage itself.
     """
     request = job.request
     is_encrypted = any(source.is_encrypted for source in job.stores.sources)

@@ -326,14 +326,16 @@ def protect_from_gc(
     base: Base,
     stored_point: int | None = None,
 ) -> str:
-    """Check that GC has not removed versions that the backup needs, and hold back GC if requested.
-
-    Return a message if GC may have removed changes made since the base backup. Return "" if it
-    cannot have.
+    """Check that GC has kept the versions that the backup needs, and hold back GC if requested.
 
     Call this after the time range is fixed and the store snapshot is taken. `stored_point` is the
-    GC safe point read from the store, which is used if no other is known. Raise UsageError if GC
-    has removed versions that a comparison with the base backup cannot make up for.
+    GC safe point read from the store, which is used if the request specifies none.
+
+    Return "" if all changes since the base backup are sure to be still in the store. Otherwise
+    return a reason to show the user; the changes must then be found by comparing with the base.
+
+    Raise UsageError if GC has passed the end timestamp, or if it has passed the start timestamp and
+    there is no base backup to compare with.
     """
     if scope.has_plain_keys:
         return ""  # GC does not apply to key-value pairs without versions
@@ -397,10 +399,10 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
 
 
 def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
-    """Build a backup's report, including the work done before the backup was resumed.
+    """Build a backup's report, counting both this run and any interrupted runs that it resumed.
 
-    `result` holds the files and failures of this attempt. The key ranges that earlier attempts
-    checkpointed (`claimed.finished`) are added to `result` in place.
+    `result` holds the files and failures of this run. It is modified: the work that the interrupted
+    runs finished (`claimed.finished`) is added to it.
     """
     ranges, done = read.plan.ranges, claimed.spans(job.scope.has_plain_keys)
     for record in claimed.finished:

@@ -231,11 +231,11 @@ class DaskExecutor:
         future.add_done_callback(lambda _: self._inbox.put((token, [])))
 
     def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
-        """Process the progress events that a remote machine sent for one backup job.
+        """Handle the progress events that a remote machine sent for one backup job.
 
-        `token` identifies the job. The received `job_events` are appended to the output list
-        `events`. An empty `job_events` means that the job's Dask task has ended; if the job had not
-        finished, it is reported as lost.
+        `token` identifies the job. The `job_events` are appended to the output list `events`. An
+        empty `job_events` signals that Dask has ended the job's task. A job that is still
+        unfinished at that point is reported as lost.
         """
         sent = self._sent.get(token)
         if sent is None:

@@ -34,7 +34,6 @@ class Parcel:
         return len(self._data)
 
     def open(self) -> Any:
-        """Unpickle and return the content."""
         return pickle.loads(self._data)
 
 

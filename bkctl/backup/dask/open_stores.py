@@ -179,12 +179,12 @@ def open_source(
     is_cancelled: Callable[[], bool],
     follows: Readers | None = None,
 ) -> RemoteSource:
-    """Take a store snapshot on a Dask worker, and return a RemoteSource that reads it.
+    """Take a snapshot of a TiKV store on a Dask worker's machine, and return a proxy that reads it.
 
-    The snapshot is held by an agent, a bkctl process that this function starts on the worker.
-    `follows` holds the workers that already read the same store; the new snapshot must then have
-    the same data as theirs. Raises UsageError if it does not, or if the cluster file has no path
-    for this worker.
+    Pass `follows` if other Dask workers already read this store for the backup. The new snapshot
+    must then hold the same data as the snapshot that they read.
+
+    Raise UsageError if the data differs, or if the `--cluster` file has no path for this worker.
     """
     about = scheduler.ask_about(worker)
     own = store.options_on(options, worker.name, worker.host, about.host)
@@ -199,10 +199,10 @@ def open_source(
         source = RemoteSource(agent, own)
         if follows is not None:
             source.follow(follows.first)
-            if why := difference(source, follows.first, follows.chosen):
+            if snapshot_mismatch := difference(source, follows.first, follows.chosen):
                 raise UsageError(
-                    f"store {store.id} on {agent.host}: {why}, so this Dask worker cannot "
-                    "take part in the backup"
+                    f"store {store.id} on {agent.host}: {snapshot_mismatch}, so this Dask "
+                    "worker cannot take part in the backup"
                 )
     except BaseException:
         close_agents(scheduler, [agent])

@@ -228,11 +228,11 @@ class _FetchedRecords:
 
 
 def difference(own: RemoteSource, first: RemoteSource, chosen: Iterable[Choice]) -> str:
-    """Return the reason why a second snapshot of a store cannot replace the first in a backup.
+    """Explain why two snapshots of a store may hold different data; return "" if they match.
 
-    Return "" if the snapshot `own` can replace `first`. For that, both must be of the same store,
-    the store must have a Raft log, and each of the `chosen` Regions must have the same Raft state
-    in both.
+    A backup is planned from the snapshot `first`. Another Dask worker may help with that backup
+    only if its snapshot, `own`, matches. Snapshots match if they are of the same store, the store
+    has a Raft log, and each `chosen` Region has the same Raft state in both.
     """
     if own.ident != first.ident:
         return f"the directory holds store {own.ident.store_id} of cluster {own.ident.cluster_id}"

@@ -65,8 +65,8 @@ class WorkerStore:
     def open(self, options: SourceOptions, place: str) -> bool:
         """Take a snapshot of the TiKV store, and return whether the store has a Raft log.
 
-        If there is a Raft log, the caller must replay it with `apply`. `place` is an ID for this
-        process, with which backup jobs say whose snapshot they were planned from.
+        If it has one, the caller must replay the log with `apply`. `place` is a unique ID for this
+        process. Backup jobs carry that ID to show which process holds the snapshot they refer to.
         """
         self._place = place
         self._source = RaftSource(options, self._is_cancelled, is_led=True)

@@ -271,11 +271,12 @@ class BackupRun:
             self._listener.range_failed(worker, backup_range, kind, message)
 
     def _handle_lost_job(self, lost: JobLost) -> None:
-        """Handle the death of a worker process by retrying or failing its job's key ranges.
+        """Retry or fail the unfinished key ranges of a job whose worker process died.
 
-        Usually the range that it was scanning fails, and the other unfinished ranges are submitted
-        again, a limited number of times. `lost.again` can instead allow a retry of all ranges, or
-        of none. Some files of the retried ranges may already have been uploading.
+        By default, the range that the worker was scanning fails, and the others are retried a
+        limited number of times. `lost.again` can override this, to retry all ranges or none.
+
+        The dead worker may have left files of the retried ranges in the storage.
         """
         self._result.has_losses = True
         if self._is_cancelled():

@@ -91,13 +91,13 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Prepare to resolve the transaction locks in the key `ranges`, before they are scanned.
+        """Prepare to resolve the transaction locks in the key `ranges` before workers scan them.
 
-        Return `task`, the workers' settings. An executor either adds the data that workers need to
-        these settings, or resolves the locks itself.
+        Return the workers' settings, `task`, updated if necessary. An implementation can look up
+        the outcome of each lock's transaction now, or tell the workers where to look it up.
 
-        For an offline cluster, `routes` are key ranges that each name the store in which to look up
-        transaction status. For a running cluster, `routes` is None.
+        `routes` says which store to consult for a transaction, by the key range of its primary key.
+        It is given only for an offline cluster, and is None for a running one.
         """
 
     def dismiss(self) -> None:

@@ -43,15 +43,15 @@ def wait_for_locks(
     end: EndLocks = lambda locked: ([], locked),
     pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
 ) -> RunResult:
-    """Retry the key ranges that failed on transaction locks, and return `result` updated.
+    """Retry the key ranges that failed on transaction locks, until none is locked or time runs out.
 
-    Retrying stops when no range is locked or the timeout expires.
+    Return `result` merged with the results of the retries.
 
     - `result`: the files and failures of the backup so far.
-    - `again`: backs up key ranges from a new store snapshot.
-    - `end`: called before each attempt, to divide the locked ranges into those that stay
-      failed and those to retry.
-    - `pauses`: the first and the longest pause between attempts, in seconds.
+    - `again`: a function that backs up key ranges from a new store snapshot.
+    - `end`: a function that is called before each retry with the failures caused by locks. It
+      returns two lists: the failures to give up on, and the failures to retry.
+    - `pauses`: the first and the longest pause between retries, in seconds.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []

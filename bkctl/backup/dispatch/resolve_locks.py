@@ -154,7 +154,7 @@ def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailur
 
 @contextlib.contextmanager
 def _abort_on_cancel(is_cancelled: Callable[[], bool], pd: PdClient) -> Iterator[None]:
-    """Abort requests to the cluster within the block as soon as `is_cancelled` returns true."""
+    """Return a context manager that aborts requests to the cluster if the backup is cancelled."""
     over = threading.Event()
 
     def watch() -> None:

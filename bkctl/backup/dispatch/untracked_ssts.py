@@ -16,11 +16,9 @@ from bkctl.store.open_store import Source
 
 
 def check_untracked_ssts(source: Source) -> None:
-    """Raise CorruptionError if some data exists only in an SST file that the MANIFEST omits.
+    """Raise CorruptionError if the store has data in an SST file that its MANIFEST does not list.
 
-    Such data is recognized by RocksDB sequence numbers that are newer than the store snapshot. If
-    no process has the store open, it is also recognized by a first or last key that is missing from
-    the snapshot.
+    A backup would silently miss that data. Unlisted files that are mere leftovers are accepted.
     """
     for path in source.unknown_files:
         what = _lost_records(path, source)
@@ -33,9 +31,10 @@ def check_untracked_ssts(source: Source) -> None:
 
 
 def _lost_records(path: Path, source: Source) -> str:
-    """Describe data that exists only in an SST file that the store's MANIFEST does not list.
+    """Check an SST file that the MANIFEST does not list for data that a backup would miss.
 
-    Returns "" if the file shows no sign of lost data, or if it cannot be read.
+    Return a phrase for the error message, such as "records newer than any in the store". Return ""
+    if no such data is found, or if the file cannot be read.
     """
     trailers: list[int] = []
     try:

@@ -45,10 +45,10 @@ _MAX_LISTED = 5
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:
-    """Return whether a backup can include the table schemas that br needs to restore tables.
+    """Return whether a backup qualifies to include the table schemas that `br restore` needs.
 
-    It must be a full backup of API V1 data that covers all of TiDB's meta keys. The files of such a
-    backup must be split by table.
+    Only a full backup of API V1 data with all of TiDB's meta keys qualifies. The caller must then
+    write separate SST files for each table.
     """
     return kind == "full" and api_version == API_V1 and covers_schemas(covered)
 

@@ -62,12 +62,11 @@ def with_recovery_points(
 
 
 def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
-    """Tag the key ranges that a resumed backup must read again if the store changes in between.
+    """Mark the planned key ranges that a resumed backup can reuse only if no store has changed.
 
-    These are the ranges whose data at the backup's end timestamp could differ in a later store
-    snapshot. Return the plan `read`, in which each such range carries a digest of the store's
-    current state. A resumed backup reuses the checkpoint of such a range only if the digest is
-    unchanged.
+    A range is marked if writes from before the backup's end timestamp may still arrive in it. The
+    mark is a digest of the stores' current state, which a resumed backup compares with their state
+    at that time. Return a copy of the plan `read` with these marks.
     """
     scope = job.scope
     end_ts = scope.end_ts
@@ -104,8 +103,10 @@ def is_complete_at_end_ts(job: Job, newest_commit_ts: int) -> bool:
 
 
 def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
-    """Return the latest timestamp, at most `end_ts`, up to which the store snapshots have all
-    writes.
+    """Return the timestamp up to which the backup is sure to contain every committed write.
+
+    The result is at most the backup's end timestamp. It can be earlier, for example if a store was
+    stopped before that time.
     """
     scope = job.scope
     end_ts = scope.end_ts
@@ -136,10 +137,10 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
 
 
 def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
-    """Return whether this machine's clock is too far behind the time of the stores' last write.
+    """Return whether this machine's clock is behind the stores' last write by over the GC life
+    time.
 
-    The limit is the GC life time. Beyond it, GC may already have removed the versions at a
-    timestamp taken from this clock.
+    If so, a backup timestamp taken from this clock may be so old that GC has removed its versions.
     """
     if job.knows_gc or job.scope.has_plain_keys:
         return False
@@ -183,10 +184,10 @@ def _ranges_with_earlier_recovery_point(
 
 
 def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
-    """Map Region ID to the last timestamp up to which the Region has no missing writes.
+    """Return the recovery point of each Region whose backup may lack recent writes, by Region ID.
 
-    Regions without a limit are omitted. The value 0 means that nothing can be guaranteed. The key
-    0, if present, is the default for all Regions that are not listed.
+    A recovery point is the timestamp up to which no write is missing. A recovery point of 0 means
+    that any write may be missing. An entry for Region ID 0 applies to all unlisted Regions.
     """
     stores = job.stores
     if any(source.is_log_ignored for source in stores.sources):
@@ -208,10 +209,10 @@ def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
 
 
 def _replica_recovery_point(replica_status: ReplicaStatus) -> int | None:
-    """Return the latest timestamp up to which a Region replica has no missing writes.
+    """Return the timestamp up to which a Region replica is sure to have every committed write.
 
-    Return 0 if nothing can be guaranteed, and None if the replica imposes no limit. This applies to
-    backups of a single store.
+    Return None if its Raft state gives no sign of missing writes. Return 0 if the replica cannot be
+    trusted for any timestamp, as with a learner. Use this only when backing up a single store.
     """
     may_have_uncommitted_writes = (
         replica_status.applied_to > replica_status.commit and len(replica_status.voters) > 1

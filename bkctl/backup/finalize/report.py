@@ -93,10 +93,10 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
-    """Return digests of the backed-up key ranges, with which the next backup detects unchanged
-    ones.
+    """Return a digest of the data in each backed-up key range, to be recorded with the backup.
 
-    The result is empty for RawKV data, whose digests are stored with each file.
+    The next incremental backup uses the digests to recognize unchanged ranges. The result is empty
+    for a RawKV backup, which records a digest with each file instead.
     """
     if job.scope.is_raw:
         return ()

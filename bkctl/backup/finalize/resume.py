@@ -64,9 +64,9 @@ def claim_info(
 ) -> bytes:
     """Return the JSON content of the marker file that shows that a backup is in progress.
 
-    The file identifies this process, and holds the settings that a resumed run must repeat. `facts`
-    are added as further fields. `lineages` describe each store's RocksDB state, and are stored
-    without their long lists of SST files.
+    The file identifies this process, and holds the `settings` that a resumed run must repeat. It
+    also holds a summary of each store's RocksDB state (`lineages`), and any extra keyword
+    arguments.
     """
     stores = [
         {"store_id": each.store_id, "lineage": replace(each.lineage, files={}).to_json_dict()}
@@ -164,11 +164,10 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
 
 
 def _is_of_any_base(claim: bytes | None) -> bool:
-    """Return whether an interrupted backup may be resumed with any base backup.
+    """Return whether an interrupted backup was started without a base backup and without `--part`.
 
-    This is so if its in-progress marker file, whose content is `claim`, names no base. Such a
-    backup read only the changes since its start timestamp, for all keys. The result is always false
-    for `--part` backups, because their stores must agree on a base.
+    Such a backup is not tied to a base, so the run that resumes it may choose one. `claim` is the
+    content of the backup's in-progress marker file.
     """
     parsed = parse_claim(claim)
     return parsed is not None and not parsed.base and not parsed.is_parted
@@ -185,10 +184,12 @@ def was_started_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
         return False
     is_by_table = settings_in(claim).get(BY_TABLE) is True
     if schemas is not None and schemas != is_by_table:
-        given, other = ("--schemas", "without") if schemas else ("--no-schemas", "with")
+        conflicting_flag, with_or_without = (
+            ("--schemas", "without") if schemas else ("--no-schemas", "with")
+        )
         raise UsageError(
-            f"{backup_dir.where} was started {other} schemas; remove {given} to resume it, or "
-            "start a new backup with a different --name"
+            f"{backup_dir.where} was started {with_or_without} schemas; remove "
+            f"{conflicting_flag} to resume it, or start a new backup with a different --name"
         )
     return is_by_table
 
@@ -218,10 +219,10 @@ def keep_finished(
     order and do not overlap.
 
     - `ranges`: the planned key ranges, in key order. Checkpoints outside them are dropped.
-    - `replica_statuses`: the Raft state of each Region, which shows the keys for which the
-      Raft log is ahead of the store.
+    - `replica_statuses`: the Raft state of each Region. It shows which Regions have writes that
+      are in the Raft log but not yet in RocksDB, and that a checkpoint may therefore lack.
     - `written_at`: the time of the store's last write, in Unix seconds.
-    - `others`: the names of further files to keep.
+    - `others`: the names of further files that must not be deleted.
     """
     claim = backup_dir.read_claim()
     # Earlier releases did not record the state of the store that they read.
@@ -268,9 +269,9 @@ def _state_at(ranges: Sequence[BackupRange], span: Span) -> tuple[int, ...]:
 
 
 def _may_miss_raft_log(record: FinishedRange, span: Span, logged: KeySet) -> bool:
-    """Return whether a key range that an earlier run finished may lack writes from the Raft log.
+    """Return whether a checkpointed key range may lack writes that exist only in the Raft log.
 
-    `logged` are the keys for which the Raft log is ahead of the store.
+    `logged` are the keys of the Regions with log entries that TiKV has not yet applied to RocksDB.
     """
     if record.record is None or not record.record.is_alone:
         return False

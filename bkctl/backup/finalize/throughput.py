@@ -79,10 +79,11 @@ class PaceNotes(Listener):
         return self._clock() - self._started_at
 
     def _note(self, place: bytes, plain_bytes: int) -> int:
-        """Add a key range's newly read bytes to the throughput history, and return the range's
-        total.
+        """Record a key range's progress in the throughput history, and return its bytes read so
+        far.
 
-        `place` is the range's start key, and `plain_bytes` are its uncompressed bytes read so far.
+        `place` is the range's start key. `plain_bytes` is the running total of uncompressed bytes
+        that the worker reported. A total that is lower than an earlier one is ignored.
         """
         now = self._elapsed
         counted, since = self._counted.get(place, (0, now))

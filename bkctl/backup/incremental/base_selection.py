@@ -85,10 +85,9 @@ class Base(Struct, frozen=True):
 
     @property
     def unchecked(self) -> KeySet:
-        """The keys for which an incremental backup must trust commit timestamps to show all
-        changes.
+        """The keys whose changes cannot be checked by comparing them with a base backup.
 
-        Without a base backup to compare with, these are all keys. With a base, the set is empty.
+        These are all keys if there is no base backup, and no keys otherwise.
         """
         return NO_KEYS if self.name else ALL_KEYS
 
@@ -100,17 +99,19 @@ def find_base(
     full_every: int | None = None,
     nothing: bytes | None = None,
 ) -> Base:
-    """Choose the base backup for an incremental backup that ends at `end_ts`.
+    """Choose the earlier backup (the base) that an incremental backup up to `end_ts` builds on.
 
-    The result has an empty name if a full backup must be taken instead. This happens if the
-    repository has only backups of other stores, of selected tables, or with another encryption key.
-    It also happens if no backup has a recovery point before `end_ts`, or if the chain's full backup
-    is at least `full_every` seconds old.
+    `subject` identifies the data to back up. `nothing` is the digest of an empty key range, and is
+    needed only for RawKV data without timestamps.
 
-    `nothing` is the digest of an empty key range, and is needed for RawKV data without timestamps.
+    The result has an empty name if a full backup must be taken instead, for example because:
 
-    Raise UsageError if there are only backups of other data, or if the newest backup does not end
-    before `end_ts`.
+    - all earlier backups are of other stores or of selected tables, or use another encryption key;
+    - no backup has a recovery point (a time up to which it has all writes) before `end_ts`;
+    - the full backup that starts the chain is at least `full_every` seconds old.
+
+    Raise UsageError if the candidates all differ from `subject` in another way, such as cluster or
+    key range. Also raise it if the newest backup ends at or after `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
         return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
@@ -216,10 +217,10 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
 
 
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
-    """Record in a copy of `base` the latest timestamp that the cluster is known to have passed.
+    """Return a copy of `base` with `reached` set to the latest timestamp seen by earlier backups.
 
-    The evidence comes from `same`, the earlier backups of the same data. The store itself may no
-    longer show it, because GC can remove the newest commits.
+    `same` are the earlier backups of the same data. They prove that the cluster's time has passed
+    that timestamp, even if GC has since removed the newest commits from the store.
     """
     latest = max(same, key=_reached)
     lineages = load_chain(storage, [latest]).links[0].lineages
@@ -254,7 +255,11 @@ def _create_base(
 
 
 def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
-    """Return the keys for which a backup chain can be the base of a new incremental backup."""
+    """Return the keys that a new incremental backup need not copy in full, given the earlier
+    backups.
+
+    `coverage` describes which keys the chain of earlier backups contains.
+    """
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
         # Keys are compared with the base if timestamps are not enough.
@@ -413,11 +418,11 @@ def _no_base_error(
     storage: Storage, complete: list[BackupSummary], subject: BackupIdentity
 ) -> UsageError:
     newest = max(complete, key=lambda backup: (backup.facts.end_ts or 0, backup.name))
-    difference = _find_difference(newest, subject)
+    how_it_differs = _find_difference(newest, subject)
     return UsageError(
         f"{storage.url}: no backup can be the base of this incremental backup: {newest.name} "
-        f"{difference}. Start a new chain with a full backup (--start-ts 0), or specify another "
-        "--storage"
+        f"{how_it_differs}. Start a new chain with a full backup (--start-ts 0), or specify "
+        "another --storage"
     )
 
 

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 
 def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
-    """Return digests of the data in each key range, as of the end of a backup chain, in key order.
+    """Return a digest for each key range of the data that restoring a backup chain would produce.
 
-    `nothing` is the digest of an empty range. Files without a digest, and files that a later backup
-    partly replaced, are left out.
+    The result is in key order. Ranges without data get the digest `nothing`. A range is omitted if
+    its file has no digest, or if a later backup in the chain replaced part of that file.
     """
     coverage = chain.coverage
     found: list[Content] = []
@@ -72,10 +72,11 @@ def cut_by_contents(
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Split and merge key ranges to match those for which the base backup has digests (`sums`).
+    """Align the key ranges to back up with the ranges for which the base backup has digests.
 
-    Only ranges that must be compared with the base backup are changed. All `ranges` must belong to
-    one store snapshot. The result is in key order.
+    A digest in `sums` can be compared only with a range that has exactly the same bounds, so ranges
+    are split or merged to fit. Ranges that will not be compared with the base backup stay as they
+    are. All `ranges` must belong to one store snapshot. Return all ranges in key order.
     """
     ranges = list(ranges)
     encoded = [
@@ -90,11 +91,10 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[
 def since_base(
     covered: Iterable[CoveredKeys], unchanged: Iterable[KeyRange], start_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """Mark the keys that matched the base backup as incremental in a backup's list of key ranges.
+    """Update a backup's list of key ranges to show that the `unchanged` keys depend on its base.
 
-    Return the ranges `covered`, split so that the `unchanged` keys have the start timestamp
-    `start_ts`. No files were written for those keys, so a restore must take their data from the
-    base backup.
+    No files were written for those keys, so a restore must take their data from the base backup.
+    Return the ranges `covered`, split so that those keys have the start timestamp `start_ts`.
     """
     since = KeySet.of(unchanged)
     if not since:
@@ -147,10 +147,10 @@ def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterat
 
 
 def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
-    """Merge adjacent key ranges for which the base backup recorded a single content digest.
+    """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
 
-    A digest can be compared only with all of its keys at once. Ranges that are read at different
-    Raft log positions cannot be merged, and are returned unchanged.
+    The digest covers the keys of all `members` together. If the members are read at different Raft
+    log positions, they cannot be merged and are returned unchanged.
     """
     first = members[0]
     if len(members) == 1:

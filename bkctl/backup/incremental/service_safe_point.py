@@ -29,7 +29,7 @@ HELD_SECONDS = 300
 _PD_SECONDS = 10.0
 # PD counts whole seconds.
 _MARGIN_SECONDS = 2.0
-_NOT_HELD = (
+_CANNOT_SET_SAFE_POINT_WARNING = (
     "cannot set a service GC safe point, so GC may remove versions that the next backup needs"
 )
 
@@ -37,8 +37,9 @@ _NOT_HELD = (
 class GcHold:
     """A context manager that sets a service GC safe point in PD to protect a backup from GC.
 
-    The safe point is set by `begin`, and remains for `seconds` after the block ends, by PD's clock.
-    If PD cannot set it, the backup continues without it and `notify` receives a warning.
+    Call `begin` to set the safe point. It expires `seconds` after the `with` statement ends, by
+    PD's clock. If PD cannot set it, the backup continues unprotected and `notify` receives a
+    warning.
     """
 
     def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
@@ -75,13 +76,14 @@ class GcHold:
     def begin(
         self, cluster_id: int, start_ts: int, end_ts: int, *, may_compare: bool = False
     ) -> bool:
-        """Set a service GC safe point in PD to protect the backup's time range from GC.
+        """Set a service GC safe point in PD, so that GC keeps the versions that the backup reads.
 
-        Call this after the store snapshot is taken. Return whether the versions from `start_ts` on
-        are protected. If GC has passed `start_ts` and `may_compare` is true, only `end_ts` is
-        protected. Repeated calls return the first result.
+        Call this after the store snapshot is taken. Return True if all versions from `start_ts` on
+        are protected. Repeated calls return the first result.
 
-        Raise UsageError if GC has passed a required timestamp, or if PD belongs to another cluster.
+        Raise UsageError if PD belongs to another cluster, or if GC has already passed `start_ts` or
+        `end_ts`. There is one exception: with `may_compare`, changes can be found by comparing with
+        the base backup, so GC may have passed `start_ts`. Only `end_ts` is then protected.
         """
         if self._pd is not None:
             return self._is_from_start
@@ -90,7 +92,7 @@ class GcHold:
         try:
             self._pd = PdClient(self._cluster.pd, self._cluster.tls, seconds=_PD_SECONDS)
         except UsageError as e:
-            self._notify(f"{_NOT_HELD}: {e}")
+            self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
             return False
         if cluster_id and self._pd.cluster_id != cluster_id:
             raise UsageError(
@@ -105,7 +107,7 @@ class GcHold:
                 raise
             self._hold_from(0, end_ts)
         except ClusterError as e:
-            self._notify(f"{_NOT_HELD}: {e}")
+            self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
             return False
         self._thread.start()
         return self._is_from_start
@@ -131,10 +133,11 @@ class GcHold:
             ) from None
 
     def move_on(self) -> None:
-        """Advance the service GC safe point to just before the finalized backup's end timestamp.
+        """Advance the service GC safe point to just before the end timestamp of the finished
+        backup.
 
-        The next incremental backup starts at that timestamp. PD receives the new value at the next
-        renewal, or when the block ends.
+        This keeps only the versions that the next incremental backup needs. PD receives the new
+        value at the next renewal, or when the `with` statement ends.
         """
         self._point = max(self._point, self._window[1] - 1)
 

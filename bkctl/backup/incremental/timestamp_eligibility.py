@@ -99,10 +99,12 @@ def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> Ti
 
 
 def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:
-    """Return the keys that may have changed since the base backup without a commit after
-    `start_ts`.
+    """Return the keys that changed since the base backup in ways that commit timestamps do not
+    show.
 
-    Imports and RocksDB deletes cause such changes. Return None if the keys cannot be determined.
+    For example, an import can add versions that are older than `start_ts`, and a RocksDB delete
+    leaves no version at all. The result may include unchanged keys. Return None if the changed keys
+    cannot be determined.
     """
     files = [file for file in source.live_files() if file.family == FAMILY]
     old_files = [file for file in files if base_lineage.files.get(file.number) == file.size]
@@ -168,10 +170,11 @@ def capture_lineage(source: Source) -> Lineage:
 
 
 def was_replaced_with_older_copy(source: Source, base_lineage: Lineage) -> bool:
-    """Return whether the store was definitely replaced with an older copy of itself.
+    """Return True if the store has provably been rolled back, such as by restoring a disk snapshot.
 
-    `base_lineage` is the store's state as an earlier run recorded it; its file list may be empty. A
-    replacement is detected even if the copy has been written to since.
+    The store is compared with `base_lineage`, its RocksDB state as an earlier backup run recorded
+    it. That record need not list the SST files. A rollback can be detected even if the store has
+    received new writes since.
     """
     current, newest = source.lineage, base_lineage.newest or Newest()
     if current.last_sequence < base_lineage.last_sequence:
@@ -225,11 +228,12 @@ def _sequence_numbers(columns: Columns) -> U64:
 
 
 def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
-    """Yield the changed keys in a batch of SST records that a scan by commit timestamp would miss.
+    """Yield (key, key) for each new SST record that a search for commits after `start_ts` would
+    miss.
 
-    A record counts as changed if its RocksDB sequence number is greater than `base_sequence`, or is
-    0, as in some ingested files. A scan misses RocksDB deletes, and versions committed at or before
-    `start_ts`. Each key is yielded as a (key, key) range.
+    Such a record is a RocksDB delete, or a version with a commit timestamp of at most `start_ts`. A
+    record is new if it was written after the base backup, whose newest RocksDB sequence number is
+    `base_sequence`.
     """
     value_kind = 1
     sequences = _sequence_numbers(columns)

@@ -132,11 +132,10 @@ class ReadPlan(Struct, frozen=True):
 class Claimed(Struct, frozen=True):
     """The backup directory reserved for a new or resumed backup, and the progress already in it.
 
-    - `finished`: the checkpoints of key ranges that were finished before the backup was
-      resumed.
-    - `lineages`: the RocksDB state of each store, recorded for the next incremental backup.
-      This is empty if any range was already finished, because the writes since then are
-      unknown.
+    - `finished`: the checkpoints of key ranges that were finished before the backup was resumed.
+    - `lineages`: the RocksDB state of each store, from which the next incremental backup tells what
+      has been written since. It is empty if `finished` is not, because those ranges were read from
+      an earlier state of the store.
     """
 
     backup_dir: BackupDir

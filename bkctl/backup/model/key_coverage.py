@@ -79,8 +79,9 @@ def since_base(plan: Plan, in_base: KeySet, by_timestamp: KeySet, is_raw: bool) 
 def _marked(
     plan: Plan, keys: KeySet, is_raw: bool, mark: Callable[[BackupRange], BackupRange]
 ) -> Plan:
-    """Split the plan's ranges at the boundaries of `keys`, and apply `mark` to those outside
-    `keys`.
+    """Return the plan with the function `mark` applied to every key range that is outside `keys`.
+
+    A range that is only partly outside `keys` is split first.
     """
     ranges: list[BackupRange] = []
     for brange, own, near in _with_nearby_keys(plan.ranges, keys, is_raw):
@@ -124,10 +125,10 @@ def without(
 def taken_in_full(
     covered: Iterable[CoveredKeys], in_full: Iterable[KeyRange]
 ) -> tuple[CoveredKeys, ...]:
-    """Mark keys that an incremental backup copied completely as independent of its base backup.
+    """Update a backup's list of key ranges to show that the keys `in_full` were copied in full.
 
-    Return the backup's key ranges, `covered`, split so that the keys in `in_full` have the start
-    timestamp 0.
+    A restore does not need the base backup for those keys. Return the ranges `covered`, split so
+    that those keys have the start timestamp 0.
     """
     taken = KeySet.of(in_full)
     found: list[CoveredKeys] = []
@@ -153,11 +154,12 @@ def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[Un
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Pair each backup range with the ranges of the set `keys` that may overlap it.
+    """Yield each backup range with the small part of `keys` that lies near it, for fast
+    intersection.
 
-    This avoids intersecting every backup range with the entire set. Each item is a tuple of the
-    backup range, its own keys, and the nearby ranges of `keys`. Both key sets are encoded like
-    Region boundaries.
+    Each item is (the range, the range as a KeySet, the nearby part of `keys`). The nearby part
+    includes everything in `keys` that overlaps the range. Both sets use the key encoding of Region
+    boundaries.
     """
     known = [_encoded(each, is_raw) for each in keys.ranges]
     starts = [each.start_key for each in known]
@@ -212,10 +214,11 @@ _Place = tuple[bool, bytes]
 def assign_keys_to_ranges(
     keys: KeySet, ranges: Sequence[KeyRange]
 ) -> Iterator[tuple[KeyRange, int]]:
-    """Split the key set `keys` by which of the `ranges` contains each key.
+    """Split `keys` into pieces, and yield each with the index of the range that contains it.
 
-    Yield (key range, index in `ranges`) in key order. Where `ranges` overlap, the first one is
-    used. Keys outside all `ranges` are omitted. An empty end key means infinity.
+    For example, the keys [a, z) and the `ranges` [a, c) and [c, f) give ([a, c), 0) and ([c, f),
+    1). The pieces are in key order. Keys outside all `ranges` are omitted. Where `ranges` overlap,
+    the lowest index is used. An empty end key means no upper bound.
     """
     parts = iter(keys.ranges)
     part = next(parts, None)
@@ -231,10 +234,11 @@ def assign_keys_to_ranges(
 
 
 def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
-    """Split overlapping key ranges into disjoint pieces, in key order.
+    """Split overlapping key ranges into disjoint pieces, and yield (start, end, index) in key
+    order.
 
-    Each piece has a start position, an end position, and the index of the first range that contains
-    it.
+    `index` identifies the first of the `ranges` that contains the piece. Each bound is a pair (is
+    infinite, key), so that an unbounded end sorts after all keys.
     """
     bounds = [((False, each.start_key), _end(each)) for each in ranges]
     order = sorted(

@@ -61,10 +61,10 @@ class PartOutcome(Struct, frozen=True):
     """The result of backing up one store as its share of a multi-machine backup (`--part`).
 
     - `left`: messages for the user about the work that other stores must still do.
-    - `is_elected`: whether it is settled, for all Regions of the store, which replica to back
-      up.
-    - `is_freed`: whether the cluster has resolved transaction locks on which key ranges
-      failed, so that a retry can succeed.
+    - `is_elected`: whether the stores have agreed which replica to back up for each Region of this
+      store.
+    - `is_freed`: whether a retry can succeed, because the cluster has resolved transaction locks
+      that made key ranges fail.
     """
 
     report: Report

@@ -86,10 +86,11 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def mark(self) -> int:
-        """A 64-bit digest of the Raft states of all selected Region replicas.
+        """A 64-bit digest of the Raft states of the replicas selected for backup, across all
+        Regions.
 
-        If it changes, the outcomes that were inferred for unfinished transactions may no longer
-        hold.
+        A backup of an offline cluster infers from these replicas whether each unfinished
+        transaction committed. If the digest changes, those conclusions may no longer hold.
         """
         digest = hashlib.sha256()
         for region_id, choice in sorted(self.choices.items()):
@@ -98,12 +99,13 @@ class Quorum(Struct, frozen=True, dict=True):
         return int.from_bytes(digest.digest()[:8], "big")
 
     def accepts(self, record: FinishedRange, state: PartState, region_id: int) -> bool:
-        """Return whether a checkpoint of a Region can still be used for the store with this
-        `state`.
+        """Return whether a checkpoint from an earlier run is still valid for a store's Region
+        replica.
 
-        It must have been read from that store while the replica was in the same Raft state. If it
-        inferred the outcome of a transaction, the same replicas must still be selected for all
-        Regions.
+        `state` is the store's current Raft state. The checkpoint `record` must come from that
+        store, and the replica's Raft state must be unchanged. If the earlier run had to infer
+        whether a transaction committed, the selected replicas of all other Regions must be
+        unchanged too.
         """
         as_of = state.as_of(region_id)
         if any(_parse_store_id(file) != state.store_id for file in record.files):
@@ -115,10 +117,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return self.is_dead and record.as_of[len(as_of) :] == (self.mark,)
 
     def local_lookup_regions(self, store_id: int) -> ClusterRegions:
-        """Return the Regions in which a store can look up transaction status on its own.
+        """Return the Regions whose transaction status a store can look up without any other store.
 
-        These are the Regions whose replica on that store is identical to the selected replica. In
-        the result, all of them refer to store index 0.
+        A Region qualifies if this store's replica is identical to the replica selected for backup.
+        The result gives every Region the store index 0, because a `--part` run opens only one
+        store.
         """
         own = self.states[self.number_of(store_id)]
         alike = {
@@ -135,11 +138,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return [state.store_id for state in self.states].index(store_id)
 
     def regions_to_apply(self, store_id: int) -> dict[int, int]:
-        """Return the Regions for which a store must now apply its entire Raft log.
+        """Return the Regions for which a store has committed Raft log entries left to apply.
 
-        The other stores' replicas prove that these logs are committed. The result maps each Region
-        ID to the configuration version (conf_ver) of those replicas. A Region is omitted if the
-        store has already applied its log, or knows it to be committed.
+        The store could not tell on its own that these entries are committed, but the other stores'
+        replicas prove it. It must now apply the entire log of each such Region. The result maps the
+        Region ID to the configuration version (conf_ver) of those other replicas.
         """
         return self._open.get(store_id, {})
 

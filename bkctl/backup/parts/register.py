@@ -119,11 +119,11 @@ class Joining:
         candidate.finish()
 
     def joined(self, api_version: int) -> Joined:
-        """Return the outcome of registering this store in the multi-machine backup.
+        """Return what this store agreed with the other stores when it joined the `--part` backup.
 
-        The outcome holds the time and key range, the base backup and the selected replicas. If the
-        store's configured `api_version` differs from the one in its state file, that file is
-        rewritten.
+        That is the time range, the key range, the base backup and the replicas to back up.
+        `api_version` is the store's actual API version; the store's state file is corrected if it
+        records a different one.
         """
         assert self._joined is not None
         assert self._quorum is not None
@@ -282,19 +282,21 @@ def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) 
             continue
         if other.peer_on(state.store_id) != replica_status.peer_on(state.store_id):
             continue
-        what = replica_status.trouble
-        if not what and _end(replica_status) < _end(other):
-            what = (
+        copy_problem = replica_status.trouble
+        if not copy_problem and _end(replica_status) < _end(other):
+            copy_problem = (
                 "its Raft log of region {} ends at term {}, index {}, and not at term {}, index "
                 "{} as recorded before"
             )
-            what = what.format(replica_status.region_id, *_end(replica_status), *_end(other))
-        if what:
+            copy_problem = copy_problem.format(
+                replica_status.region_id, *_end(replica_status), *_end(other)
+            )
+        if copy_problem:
             raise UsageError(
                 f"{state.db}: this copy of store {state.store_id} is corrupt or older than "
                 f"{before.db or 'the copy'} on {before.host or 'another machine'}, which backup "
-                f"{folder.name} has already used: {what}; specify that copy with --db, or start a "
-                "new backup with a different --name"
+                f"{folder.name} has already used: {copy_problem}; specify that copy with "
+                "--db, or start a new backup with a different --name"
             )
 
 

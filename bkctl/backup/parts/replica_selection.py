@@ -54,11 +54,13 @@ def run_replica_selection(
     *,
     allow_minority: bool,
 ) -> Quorum:
-    """Select a replica of each Region in cooperation with the other stores of a `--part` backup.
+    """Agree with the other stores of a `--part` backup on which replica of each Region to back up.
 
-    Apply this store's Raft log and record its state repeatedly, until the selection is final or
-    `waiting` expires. Return the selection so far. The Raft log of `candidate` must already be
-    read. Raise CancelledError if the backup is cancelled.
+    The stores exchange their Raft states through `records`. `candidate` is this store, whose Raft
+    log must already be read; its committed entries are applied here.
+
+    Return the selection once it is final, or the incomplete selection if the timer `waiting`
+    expires first. Raise CancelledError if the backup is cancelled.
     """
     decided: dict[int, int] = {}
     found = _last_status_per_region(candidate.apply({}))

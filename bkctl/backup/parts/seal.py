@@ -199,9 +199,10 @@ class _Sealing:
             self._problems.remedies[store_id] = self._rerun_command(state)
 
     def _base(self, states: list[PartState]) -> Base | None:
-        """Return the base backup on which the stores built their incremental backups.
+        """Return the earlier backup (the base) that this `--part` backup builds on.
 
-        If a different base would be selected now, record an error and return None.
+        The base is looked up again, because the repository may have changed since the backup
+        started. If the lookup fails or finds a different base, record an error and return None.
         """
         settings = self._settings
         if not settings.base:
@@ -341,9 +342,9 @@ class _Sealing:
         return with_statistics(report, gathered.result)
 
     def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
-        """Return the key ranges in the backup, each with the time up to which its data is complete.
+        """Return the backup's key ranges, each with the timestamp up to which it has every write.
 
-        The time comes from the report of the store that backed up the range.
+        Each timestamp comes from the report of the store that backed up the range.
         """
         recovery_points = [(self._settings.end_ts, ALL_KEYS)]
         wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]

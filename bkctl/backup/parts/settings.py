@@ -49,7 +49,7 @@ class PartSettings(Struct, frozen=True):
 
     @property
     def window(self) -> KeyRange:
-        """The keys that the backup is limited to."""
+        """The key range to back up."""
         return KeyRange(self.start_key, self.end_key)
 
     @property

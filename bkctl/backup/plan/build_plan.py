@@ -88,9 +88,10 @@ def plan_reads(
 ) -> ReadPlan:
     """Determine which key ranges and SST files the backup must read from each store.
 
-    An incremental backup reads only the ranges that `find` reports as possibly changed since the
-    base backup. Ranges that failed the plan's check are recorded as failures. The `lost` keys,
-    which are unreadable because of corruption, are not read.
+    - `found`: the planned key ranges. Those that were found unsafe to read become failures.
+    - `find`: a function that reports which ranges may have changed since the base backup. An
+      incremental backup skips the others.
+    - `lost`: the keys to skip because corruption has made them unreadable.
     """
     scope, stores, base = job.scope, job.stores, job.base
     regions, plan = found.regions, found.plan

@@ -55,7 +55,7 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
     if not request.source.salvages:
         return
     scope = request.scope
-    for what, is_asked in (
+    for conflicting_option, is_asked in (
         ("an incremental backup, which must contain every change", scope.kind == "incr"),
         ("an incremental backup, which must contain every change", request.incremental),
         (
@@ -66,7 +66,7 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
         ("--executor or --part", not is_local),
     ):
         if is_asked:
-            raise UsageError(f"--skip-damaged cannot be used with {what}")
+            raise UsageError(f"--skip-damaged cannot be used with {conflicting_option}")
 
 
 def find_corruption_losses(
@@ -74,9 +74,9 @@ def find_corruption_losses(
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
     """Find the keys of a corrupt store that a backup with `--skip-damaged` must omit.
 
-    These are the keys of corrupt files, and of Regions whose Raft logs cannot be applied. Return
-    the plan, in which those Regions no longer count as failures, and the keys. Without
-    `--skip-damaged`, no keys are omitted.
+    These are the keys in corrupt files, and in Regions whose Raft logs cannot be applied. Return
+    (updated plan, omitted keys). The updated plan no longer lists those Regions as failures.
+    Without `--skip-damaged`, return the plan unchanged and no keys.
     """
     if not job.request.source.salvages:
         return found, ()
@@ -178,10 +178,10 @@ def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
 
 
 def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
-    """Return a digest of the keys lost to corruption, as an entry for the backup's recorded
-    settings.
+    """Return a backup setting that holds a digest of the keys omitted because of corruption.
 
-    A resumed run must have the same settings, so it is rejected if other keys are lost by then.
+    A backup can be resumed only with the same settings. This setting therefore prevents resuming if
+    the set of unreadable keys has changed.
     """
     digest = hashlib.sha256()
     for each in lost:

@@ -49,10 +49,11 @@ def open_store_schemas(
     resolves_locks: bool = False,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[SchemaReader]:
-    """Yield a reader for the TiDB schemas as of `end_ts`, limited to the meta keys in `window`.
+    """Yield a reader of TiDB's table definitions in the stores, as of the timestamp `end_ts`.
 
-    Raise SourceError if the stores do not cover all of these keys, KeyIsLockedError if one is
-    locked, and CorruptionError if they are corrupt.
+    `window` is the range of TiDB meta keys to read. Raise SourceError if the stores lack part of
+    that range, KeyIsLockedError if a transaction has locked a key in it, and CorruptionError if its
+    data is corrupt.
     """
     if any(source.place for source in stores.sources):
         raise UsageError(

@@ -54,10 +54,10 @@ def stored_safe_point(stores: Stores) -> int | None:
 
 
 def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
-    """Return the GC safe point that TiDB recorded in the stores, if the backup has no other.
+    """Return the GC safe point that TiDB saved in the stores' data, to use when no other is known.
 
-    Return None if the request specifies a GC safe point or sets one in PD. Also return None for a
-    RawKV backup, or if the stores record no safe point.
+    Return None if the stores hold no safe point, or if it is not needed. It is not needed for a
+    RawKV backup, or if the request specifies a safe point or sets one in PD.
     """
     if scope.is_raw or request.gc_safe_point or request.gc_hold:
         return None

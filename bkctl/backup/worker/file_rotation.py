@@ -90,9 +90,10 @@ class RangeFiles:
         self._saver.discard(self._files)
 
     def _append(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Write a batch of MVCC entries that belong to one table or index.
+        """Write a batch of MVCC entries that all belong to one table or index.
 
-        New SST files are started whenever default CF values fill the current ones.
+        If their `long_values` (the values in the default CF) bring the SST files to the size limit,
+        the rest of the batch goes into new files.
         """
         for segment in batch.segments:
             for entries, values in long_values.of(segment):
@@ -130,10 +131,10 @@ class RangeFiles:
         self._part = part
 
     def _end_of_part(self, bound: bytes) -> bytes:
-        """Return the end key for the current SST file.
+        """Return the end key of the range that the current SST file covers, at most `bound`.
 
-        This is the end of the file's table or index, or `bound` if that is smaller or the file
-        belongs to no table. An empty `bound` means no limit.
+        A file that holds a table's rows or an index ends where those rows or that index end. Any
+        other file ends at `bound`. An empty `bound` means no limit.
         """
         if self._part is None:
             return bound

@@ -82,7 +82,7 @@ class _Opened:
     def base(self) -> BaseChain:
         """Return the earlier backups with which the current incremental backup compares its data.
 
-        `get` must be called first, to select the current backup.
+        Call this only after the `get` method has opened the stores for the current backup.
         """
         assert self._base is not None
         return self._base
@@ -158,7 +158,7 @@ def _record(
     """Write a checkpoint for each key range whose files are saved, so that a resumed run can skip
     it.
 
-    Each element of `saved` is an index in `scanned` and the files of that range.
+    `saved` lists these ranges as pairs: (index of the range in `scanned`, the range's files).
     """
     if storage.discards:
         return
@@ -188,7 +188,9 @@ class _Saves:
         self._pipe: tuple[int, int] | None = None
 
     def open(self) -> None:
-        """Create the pipe; call this in the worker, because forked workers must not share one."""
+        """Create the pipe if necessary. Call this after forking, so that each
+        worker has its own.
+        """
         if self._pipe is None:
             self._pipe = os.pipe()
             for end in self._pipe:

@@ -179,7 +179,9 @@ class BackupTask(Struct, frozen=True):
         return None
 
     def note_current_store(self, view: int) -> None:
-        """Record which store RocksDB is about to read, for the error message if it crashes."""
+        """Record the path of store number `view`, so that a RocksDB crash can
+        be reported with it.
+        """
         heartbeat.note(str(self.views[view].source))
 
     def open_view(self, view: int) -> Database:

@@ -71,10 +71,10 @@ class FamilyFile:
         self._sst.write_columns(keys, values)
 
     def bounded(self, end_key: bytes) -> bytes:
-        """Return the end key to record for this SST file in the backup metadata.
+        """Return `end_key`, replacing an empty (unbounded) one with a key just past this file's
+        data.
 
-        This is `end_key`, unless that is empty (unbounded). In that case, a key after the file's
-        last key is returned.
+        The result is recorded as the SST file's end key in the backup metadata.
         """
         if end_key or self._sst is None:
             return end_key
@@ -154,10 +154,11 @@ class BackupWriter:
         return self.room <= 0
 
     def fitting(self, entries: EntrySegment, long_values: ByteStrings) -> int:
-        """Return how many of the MVCC entries to write before the SST files reach their size limit.
+        """Return how many of the MVCC `entries` to write to the current SST files before starting
+        new ones.
 
-        The entry that reaches the limit is included. If no entry has a default CF value, the batch
-        is small and all entries are accepted.
+        The count includes the entry that reaches the size limit. A batch without `long_values`
+        (values in the default CF) is small, and is never split.
         """
         if not len(long_values):
             return len(entries)

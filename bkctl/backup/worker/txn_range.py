@@ -44,11 +44,12 @@ raises to cancel.
 class BaseChain:
     """The earlier backups with which a worker compares key ranges during an incremental backup.
 
-    The backups are opened on first use. A range is first compared by the digest of its keys, and is
-    read a second time if the digest differs.
+    The backups are opened on first use.
 
-    `credit` tracks whether digests are worth trying: it rises when one matches and falls when one
-    does not. While it is negative, digests are not tried.
+    `credit` is a score that decides whether to compare a range's digest before comparing its
+    records. That saves work if the range is unchanged, but costs a second scan if it has changed.
+    The score rises with each match and falls with each mismatch. Digests are skipped while it is
+    negative.
     """
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
@@ -198,10 +199,11 @@ class Ranges:
     def _fingerprint_files(
         self, database: Database, scanner: EntryScanner, brange: BackupRange
     ) -> bytes:
-        """Return a fingerprint of the write CF SST files that hold a key range.
+        """Return a fingerprint of a key range's write CF SST files, for later backups to detect
+        changes.
 
-        Return b"" if the scan saw commits after the backup's end timestamp, because the same files
-        can then show more data in a later backup.
+        Return b"" (no fingerprint) if the range has commits after this backup's end timestamp. A
+        later backup must read those commits even if the files have not changed.
         """
         if scanner.newest_ts > self._task.end_ts:
             return b""
@@ -244,9 +246,11 @@ class Ranges:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
 
     def _begin(self, place: int, database: Database) -> None:
-        """Start one scan for the key range at index `place` and the adjacent ranges that follow it.
+        """Start a scan that the job's key range number `place` shares with the adjacent ranges
+        after it.
 
-        The scan ends before the first range that has a transaction lock.
+        Only ranges without transaction locks share a scan. No scan is started if fewer than two
+        ranges can share it.
         """
         ranges, stop = self._ranges, place + 1
         # A compared range needs its own scan, because it has its own digest.

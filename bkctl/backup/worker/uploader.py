@@ -114,13 +114,15 @@ class Saver:
     def save(
         self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
     ) -> PendingFile:
-        """Finish a backup file, start saving it to the storage, and return a future for the result.
+        """Finish the SST file `sst` and save it to the backup storage; return a future for the
+        result.
 
-        This takes ownership of `sst`: the local file is removed whether or not saving succeeds. The
-        future raises StorageError if saving fails.
+        The local file is removed whether or not saving succeeds. The future raises StorageError if
+        saving fails.
 
-        Without a staging cipher, a small file is finished during this call, which can therefore
-        raise. It is saved later, by `finish_ranges`.
+        Small files are held back until `finish_ranges` saves them together, unless a staging cipher
+        is set. They are finished during this call, so an error in finishing them is raised
+        directly.
         """
         if self._staging_cipher is None and sst.plain_bytes < SMALL_BYTES:
             return self._keep(sst, describe)
