@@ -37,13 +37,14 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 
 
 class Replayer:
-    """Replays a store's write-ahead log (WAL) into bkctl's private snapshot of the store's files.
+    """Replays a store's write-ahead log (WAL), so that unflushed writes become readable.
 
-    This makes unflushed writes readable. Subclasses can also apply the Raft log.
+    Only bkctl's private snapshot of the store's files is changed. Subclasses can also apply the
+    Raft log.
 
-    `Source`, which opens the store, calls `start`, `pinned`, `replay` and `close`, in that order. A
-    subclass sets `is_led` if several stores are replayed together; the code that coordinates those
-    stores then calls `replay` instead.
+    While opening a store, the class `Source` calls `start`, `pinned`, `replay` and `close`, in that
+    order. `Source` skips `replay` if a subclass sets `is_led`, which means that other code replays
+    several stores together.
 
     The methods raise CorruptionError for a corrupt log, SourceError for unreadable files, and
     StorageError if the snapshot directory is full.
@@ -68,7 +69,7 @@ class Replayer:
         """
 
     def has_work(self, view: StoreSnapshot) -> bool:
-        """Return whether the snapshot has any log records to replay."""
+        """Return whether the store snapshot `view` has a write-ahead log that must be replayed."""
         return view.has_wal
 
     def replay(self, folder: Path, source: Path) -> None:
@@ -191,7 +192,9 @@ class Source:
 
     @contextlib.contextmanager
     def _locating_crash(self) -> Iterator[None]:
-        """If RocksDB crashes within the block, try to name the corrupt SST file in the error."""
+        """If RocksDB crashes inside the `with` statement, look for the corrupt SST file and report
+        it.
+        """
         try:
             yield
         except StoreCrashError as crash:
@@ -202,8 +205,9 @@ class Source:
                 try:
                     with self.open_live(file) as reader:
                         check_outline(reader, str(self.path / file.name))
-                except CorruptionError as e:
-                    raise CorruptionError(f"{e} ({str(crash).partition(': ')[2]})") from None
+                except CorruptionError as corruption:
+                    crash_details = str(crash).partition(": ")[2]
+                    raise CorruptionError(f"{corruption} ({crash_details})") from None
             raise
 
     def _find_api_version(self, given: int | None) -> None:
@@ -282,7 +286,7 @@ class Source:
         return FileReader(path) if at_rest is None else at_rest.open(path)
 
     def require(self, *families: str) -> None:
-        """Raise SourceError if the store is missing any of these column families."""
+        """Raise SourceError if the store lacks any column family named in `families`."""
         require_families(self.path, self.families, families)
 
     def has_region_records(self) -> bool:

@@ -86,9 +86,9 @@ def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlo
 
 
 def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator[LostBlock]:
-    """Try to read the data blocks of the index entries in `group`, and yield those that fail.
+    """Yield a LostBlock for each unreadable data block among the index entries `group`.
 
-    `before` is a lower bound for the keys of the first block.
+    `before` is a key that is not greater than any key in the group's first block.
     """
     first = 0
     try:

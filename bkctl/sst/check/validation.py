@@ -113,9 +113,9 @@ def _place(handle: BlockHandle, what: str) -> _Place:
 
 
 def _order(entry: IndexEntry) -> _Order:
-    """Return a sort key with which an SST index entry can be compared with record keys.
+    """Return a tuple that sorts an SST index entry's key in RocksDB's internal key order.
 
-    An index key without a sequence number sorts after all records of the same user key.
+    An index key without a sequence number sorts after all records with the same user key.
     """
     return entry.separator, _MAX_TRAILER if entry.trailer is None else _MAX_TRAILER - entry.trailer
 
@@ -321,10 +321,11 @@ class SstCheck:
             entries = entries[count:]
 
     def _check_columns(self, entries: Sequence[IndexEntry]) -> int:
-        """Validate about 1 MiB of data blocks from the start of `entries` in one vectorized pass.
+        """Quickly validate the first data blocks listed in `entries`, about 1 MiB in total.
 
-        Return the number of blocks validated. Return 0 for corrupt or unusual data (such as keys of
-        many KiB), so that the caller checks block by block and can locate the problem.
+        Return the number of blocks validated. Return 0 if the blocks are corrupt or unusual (for
+        example, have very long keys). The caller then checks one block at a time to locate the
+        problem.
         """
         try:
             blocks = self._sst.read_blocks([entry.handle for entry in entries], _PLAIN_BYTES)
@@ -356,10 +357,10 @@ class SstCheck:
             keys, values = self._sst.read_entries(entry.handle, trailers)
             if not keys:
                 raise CorruptionError("the SST file is corrupt: the data block holds no records")
-            if strange := {trailer & 0xFF for trailer in trailers} - {KIND_VALUE}:
+            if other_record_types := {trailer & 0xFF for trailer in trailers} - {KIND_VALUE}:
                 raise CorruptionError(
                     "the SST file is not a valid backup file: a record is "
-                    f"{kind_name(min(strange))}, not a value"
+                    f"{kind_name(min(other_record_types))}, not a value"
                 )
             if not all(map(lt, keys, keys[1:])):
                 raise CorruptionError(
@@ -377,7 +378,10 @@ class SstCheck:
         self._value_bytes += value_bytes
 
     def _check_order(self, entry: IndexEntry, first: _Order, last: _Order) -> None:
-        """Check a block's first and last key against the previous block and the index."""
+        """Report a data block whose keys overlap the previous block or contradict the SST index.
+
+        `entry` is the block's index entry. `first` and `last` are the block's first and last key.
+        """
         self._blocks += 1
         before, self._separator = self._separator, _order(entry)
         last_key, self._last_key = self._last_key, last[0]
@@ -421,7 +425,7 @@ class SstCheck:
 
 
 def _is_usual(columns: Columns) -> bool:
-    """Return whether all records are values and their keys ascend."""
+    """Return whether a record batch holds only Put records, in strictly ascending key order."""
     kinds = columns.trailers & _KIND_MASK
     if (kinds != KIND_VALUE).any():
         return False

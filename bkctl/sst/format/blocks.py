@@ -205,9 +205,9 @@ def _entry_header(block: bytes, pos: int) -> tuple[int, int, int, int]:
 
 
 def _unusual_key(before: bytes, shared: int, tail: bytes) -> tuple[bytes, bytes]:
-    """Rebuild a prefix-compressed key and split it into its user key and its 8-byte trailer.
+    """Rebuild a prefix-compressed key; return its user key and its 8-byte sequence number and type.
 
-    This is the slow path for a key that shares part of its trailer with the previous key `before`.
+    The full key is the first `shared` bytes of the previous key `before`, followed by `tail`.
     """
     if shared > len(before):
         raise CorruptionError(

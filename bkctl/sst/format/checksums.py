@@ -54,9 +54,10 @@ def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) ->
 
 
 def context_modifier(base: int, offset: int) -> int:
-    """Return the value that SST format 6 adds to the checksum of the block at `offset`.
+    """Return the number that RocksDB adds to the checksum of the SST block at file offset `offset`.
 
-    `base` is the per-file number in the footer. It is 0 in older formats, and so is the result.
+    SST format version 6 adds this number to detect misplaced blocks. `base` is a per-file constant
+    from the footer. Older formats add nothing: `base` is 0, and so is the result.
     """
     if base == 0:
         return 0

@@ -102,8 +102,8 @@ class Decompressor:
         """
         if codec == NONE:
             return bytes(payload)
-        name = _NAMES.get(codec)
-        if name is None:
+        codec_name = _NAMES.get(codec)
+        if codec_name is None:
             raise CorruptionError(
                 f"the file is corrupt or unsupported: unknown compression type {codec:#04x}"
             )
@@ -116,19 +116,19 @@ class Decompressor:
             size, body = self._declared(codec, payload)
             if size is not None and size > limit:
                 raise CorruptionError(
-                    f"the file is corrupt or unsupported: the {name} block declares {size} bytes, "
-                    f"over the limit of {limit}"
+                    f"the file is corrupt or unsupported: the {codec_name} block declares {size} "
+                    f"bytes, over the limit of {limit}"
                 )
             plain = self._run(codec, body, limit if size is None else size)
         except _FAILURES as e:
             if shortage_from_error(e):
                 raise MemoryError from None  # the block itself may be valid
             raise CorruptionError(
-                f"the file is corrupt: {name} cannot decompress the block: {_one_line(e)}"
+                f"the file is corrupt: {codec_name} cannot decompress the block: {_one_line(e)}"
             ) from None
         if size is not None and len(plain) != size:
             raise CorruptionError(
-                f"the file is corrupt: the {name} block declares {size} bytes and holds "
+                f"the file is corrupt: the {codec_name} block declares {size} bytes and holds "
                 f"{len(plain)} after decompression"
             )
         return plain
@@ -136,15 +136,14 @@ class Decompressor:
     def bodies(
         self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
     ) -> tuple[list[Body], list[int]]:
-        """Prepare SST blocks for decompression into one buffer, by finding their uncompressed
-        sizes.
+        """Return the payloads and the uncompressed sizes of the SST blocks `stored`, as two lists.
 
-        Return two lists: the (compression type, data) of each block in `stored`, which the caller
-        passes to `put`, and each block's uncompressed size. Stop once the sizes total
-        `plain_bytes`. `limit` is the maximum size of one block.
+        The caller uses the sizes to allocate one output buffer, and then passes each payload, a
+        (compression type, data) pair, to `put`. The lists end once the sizes total `plain_bytes`.
 
-        Only lz4 and zstd blocks of 128 bytes to 2 MiB that need no dictionary stay compressed.
-        Other blocks are decompressed immediately, and only they can raise CorruptionError here.
+        Blocks other than ordinary lz4 or zstd blocks (128 bytes to 2 MiB, no dictionary) are
+        returned already decompressed. Raise CorruptionError if such a block is invalid or
+        decompresses to more than `limit` bytes.
         """
         sizes: list[int] = []
         bodies: list[Body] = []
@@ -169,10 +168,11 @@ class Decompressor:
         return bodies, sizes
 
     def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
-        """Decompress the block data `body` into the buffer `place`; return whether that succeeded.
+        """Decompress one SST block's payload `body` directly into the output buffer `place`.
 
-        `codec` is RocksDB's compression type. The output must fill the buffer exactly. If this fast
-        path fails, call `decompress`, which either returns the block or raises a detailed error.
+        `codec` is RocksDB's compression type. Return True if the output filled the buffer exactly.
+        After a False result, use the slower method `decompress`, which returns the block or
+        explains the error.
         """
         size = len(place)
         try:

@@ -43,12 +43,11 @@ def compressor(codec: str, level: int | None) -> tuple[int, Compress]:
 
 
 class FastZstd:
-    """A zstd level 1 compressor that switches to a faster mode while that compresses as well.
+    """A zstd compressor that picks between normal level 1 and a faster setting, to suit the data.
 
-    The fast mode searches fewer positions for matches and skips entropy coding of literals, which
-    takes a third less time. It loses nothing if all unrepeated bytes are random (hashes,
-    ciphertext, compressed data). Text and numbers can be twice as large, so a block is periodically
-    compressed both ways.
+    The faster setting takes a third less time. It compresses random-looking values (hashes,
+    ciphertext) just as well, but its output for text and numbers can be twice as large. A sample
+    block is therefore compressed with both settings from time to time, to decide which one to use.
     """
 
     def __init__(self) -> None:

@@ -81,7 +81,9 @@ class DamageList:
         return bool(self._found)
 
     def all(self) -> list[Damage]:
-        """Return the problems found in the file, plus a final note if there were over `LIMIT`."""
+        """Return the corruption found in the file, with an extra last item if
+        the list was cut off.
+        """
         found = list(self._found)
         if self._more:
             found.append(

@@ -51,7 +51,7 @@ class Columns(Struct):
         )
 
     def compact(self) -> Columns:
-        """Return a copy of the batch in buffers of its own, so that larger ones can be freed."""
+        """Return a copy of these records, so that the large decoding buffers can be freed."""
         keys, values = self.keys.compact(), self.values.compact()
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
@@ -83,14 +83,14 @@ def decode_blocks(
     # Prefetch the buffer into the CPU cache sequentially; the following steps access it randomly.
     data[blocks.start : blocks.stop : _CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
-    width = int(entries.key_lengths.max())
-    unfolded = width * entries.shared.size
+    longest_key_size = int(entries.key_lengths.max())
+    unfolded = longest_key_size * entries.shared.size
     if most is not None and unfolded > _MAX_UNFOLDED:
         raise TooManyError(_MAX_UNFOLDED / unfolded)
-    if width > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
+    if longest_key_size > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
         raise CorruptionError(
-            f"the SST file is corrupt or has unusual keys: keys of {width} bytes are too long, or "
-            "there are too many of them to decode together"
+            f"the SST file is corrupt or has unusual keys: keys of {longest_key_size} bytes are "
+            "too long, or there are too many of them to decode together"
         )
     chosen = None if wanted is None else wanted.choose(data, entries)
     if most is not None:
@@ -98,15 +98,15 @@ def decode_blocks(
         if count > most:
             raise TooManyError(most / count)
     if chosen is None:
-        some = unfold_all(data, entries, width)
+        some = unfold_all(data, entries, longest_key_size)
     else:
-        some = unfold_chosen(data, entries, chosen, width)
+        some = unfold_chosen(data, entries, chosen, longest_key_size)
     key_lengths, value_lengths = (
         entries.key_lengths.take(some.cells),
         entries.value_lengths.take(some.cells),
     )
-    starts = np.arange(0, len(some.keys), width)
-    internal = ByteStrings(some.keys, starts, key_lengths.astype(np.int64), stride=width)
+    starts = np.arange(0, len(some.keys), longest_key_size)
+    internal = ByteStrings(some.keys, starts, key_lengths.astype(np.int64), stride=longest_key_size)
     value_starts = entries.keys.take(some.cells)
     value_starts += internal.lengths
     values = ByteStrings(data, value_starts, value_lengths.astype(np.int64))
@@ -166,11 +166,12 @@ def user_keys(internal_keys: ByteStrings) -> ByteStrings:
 
 
 def _compare(keys: ByteStrings, shared: I64) -> bool:
-    """Return whether `keys` are strictly ascending, and fill in `keys.common`.
+    """Return whether `keys`, decoded from SST blocks, are in strictly ascending order.
 
-    `keys.common` is the length of the prefix that each key shares with the previous key. `shared`
-    is the prefix length stored in each block entry, which may be too small or extend into the
-    trailer. The keys must be evenly spaced in their buffer, each followed by its trailer.
+    Also set `keys.common` to the length of the prefix that each key has in common with the previous
+    key. `shared` holds the prefix lengths stored in the SST blocks, which serve as a first
+    estimate. Each key, followed by its sequence number and type, must occupy an equally wide slot
+    in the buffer of `keys`.
     """
     shorter, common = keys.shorter(), shared
     np.minimum(common[1:], shorter, out=common[1:])

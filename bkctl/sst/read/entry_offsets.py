@@ -52,10 +52,10 @@ class Entries(Struct):
     value_lengths: Numbers
 
     def cells(self) -> I64:
-        """Return the flat matrix index of each SST block entry, in the order of the records.
+        """Return the position of each record in the flattened matrices of this object, in key
+        order.
 
-        The matrices have one column per restart interval, and unused cells. These indexes read them
-        as a simple list of records.
+        For example, `self.key_lengths.ravel()[self.cells()]` lists the key length of every record.
         """
         steps, runs = self.is_there.shape
         by_runs = np.arange(steps * runs).reshape(steps, runs).T.ravel()
@@ -115,19 +115,19 @@ def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
 
 
 def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
-    """Parse the headers of SST block entries quickly, assuming at most four bytes per header.
+    """Find the key and value lengths of all entries in SST data blocks; a fast path for small ones.
 
-    `starts` and `stops` are the offsets in `data` of the restart intervals, which are all parsed in
-    parallel. Return None unless all keys are short and all values are under 16 KiB.
-
-    An interval that has no more entries stays at its end offset until all are finished. The bytes
-    read there are masked out afterwards.
+    `starts` and `stops` are the offsets in `data` at which each restart interval begins and ends.
+    Return None if an entry's three lengths take more than four bytes, which happens for long keys
+    and for values of 16 KiB or more.
     """
     # NumPy gathers four single bytes faster than one unaligned integer.
     second, third, fourth = data[1:], data[2:], data[3:]
     position = starts
     steps: list[tuple[I64, U8, U8, U8]] = []
-    # Usually all runs have the same number of entries, which is a power of two.
+    # All intervals are parsed in parallel. One that has no more entries stays at its end offset,
+    # and the bytes read there are masked out afterwards. Usually all intervals have the same number
+    # of entries, which is a power of two.
     for step in range(1, _MAX_RUN + 1):
         unshared, low, high = second.take(position), third.take(position), fourth.take(position)
         steps.append((position, unshared, low, high))
@@ -175,16 +175,18 @@ def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entrie
 
 
 def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
-    """Return whether any SST entry header is longer than four bytes, given its first four bytes.
+    """Return whether any SST block entry needs more than four bytes to encode its three lengths.
 
-    The arrays hold, for each entry, the shared and unshared key length and the low and high byte of
-    the value length.
+    The arguments hold the first, second, third and fourth byte of every entry. In a small entry,
+    those are the shared key length, the unshared key length, and one or two bytes of value length.
     """
     return int((shared | unshared | low & high).max()) >= _MORE
 
 
 def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
-    """Parse entry headers of any length; the general, slower path."""
+    """Find the key and value lengths of SST block entries of any size; slower than
+    `_short_entries`.
+    """
     position, runs = starts, np.arange(len(starts))
     steps: list[tuple[I64, ...]] = []
     while len(runs):
@@ -225,10 +227,11 @@ _PAST_ITS_BLOCK = (
 
 
 def _most_cells(data: U8) -> int:
-    """Return the memory limit, in matrix cells, for decoding the SST block entries in `data`.
+    """Return the largest matrix size (rows times columns) allowed when decoding the blocks in
+    `data`.
 
-    The matrices have a column per restart interval and are as tall as the longest interval. Without
-    a limit, one long interval among many short ones would waste memory.
+    The decoder uses one column per restart interval and one row per entry of the longest interval.
+    The limit prevents a single very long interval from wasting memory.
     """
     return max(len(data) // 4, _FEW_CELLS)
 

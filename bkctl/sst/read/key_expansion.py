@@ -75,11 +75,11 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
 
 
 class SelectedEntries(Struct):
-    """Entries of SST data blocks whose prefix-compressed keys have been expanded, in key order.
+    """Records chosen from SST data blocks, in key order, with the keys' prefix compression undone.
 
-    - `keys`: the full keys, each padded to the same width.
-    - `cells`: each entry's flat index in the matrices of offsets and lengths (`Entries`).
-    - `shared`: a lower bound for the prefix length that each key shares with the previous key.
+    - `keys`: the full keys, one per row, padded to the same width.
+    - `cells`: where to find each record's offset and lengths in the flattened `Entries` matrices.
+    - `shared`: for each key, a number of leading bytes known to equal those of the previous key.
     """
 
     keys: U8
@@ -138,10 +138,11 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Selec
 
 
 def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:
-    """Complete prefix-compressed keys in place by copying each prefix from the previous key.
+    """Undo prefix compression in the matrix `keys`, which has one key per row, in place.
 
-    The rows of `keys` are in groups: group `i` starts at row `firsts[i]` and has `sizes[i]` rows.
-    The previous key of a row is at the same position in the previous group.
+    `shared` is the number of leading bytes that each key lacks. The rows form groups: group 0 has
+    the first key of every restart interval, group 1 the second key, and so on. Group `i` starts at
+    row `firsts[i]` and has `sizes[i]` rows.
     """
     masks = prefix_masks(keys.shape[1])
     for before, first, size in zip(firsts, firsts[1:], sizes[1:], strict=False):

@@ -116,7 +116,9 @@ class SstReader:
         return self._partitions(shape, self.index_handle)
 
     def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield the entries of the index block at `handle`, without reading the data blocks."""
+        """Yield the entries of one SST index block; `handle` locates it and `shape` is its
+        encoding.
+        """
         with located(self.name, handle.offset):
             for entry in index_entries(self._plain_meta(handle), shape):
                 self.footer.check_handle(entry.handle)
@@ -194,10 +196,12 @@ class SstReader:
         return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
-        """Read the first blocks in `handles`, up to about `most` bytes, and verify their checksums.
+        """Read SST blocks in the order of `handles`, up to about `most` bytes, and verify
+        checksums.
 
-        Each returned block is labelled with the compression codec name `codec`, and has a CRC-32C
-        checksum in its trailer, whichever checksum type the file uses.
+        Return the blocks still compressed, ready to be copied into another SST file: their
+        checksums are converted to CRC-32C if necessary, and their `codec` field is set to the
+        argument `codec`.
         """
         footer, checked = self.footer, []
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
@@ -297,7 +301,9 @@ class SstReader:
                 )
 
     def _data_index(self, start: bytes | None = None) -> Iterator[IndexEntry]:
-        """Yield the index entries of the data blocks, without those that end before `start`."""
+        """Yield the index entry of each data block, skipping blocks that end before the key
+        `start`.
+        """
         shape = self.properties.index
         lowest = 0
         for partition in self._partitions(shape, self.index_handle):
@@ -322,12 +328,12 @@ class SstReader:
                 self.footer.check_handle(entry.handle)
                 yield entry
 
-    def _required(self, name: str) -> BlockHandle:
-        handle = self.meta_blocks.get(name)
+    def _required(self, block_name: str) -> BlockHandle:
+        handle = self.meta_blocks.get(block_name)
         if handle is None:
             with located(self.name, self.footer.metaindex.offset):
                 raise CorruptionError(
-                    f"the file is corrupt: the SST file's metaindex does not name {name}, a "
+                    f"the file is corrupt: the SST file's metaindex does not name {block_name}, a "
                     "required block"
                 )
         return handle
@@ -348,9 +354,9 @@ class SstReader:
 
     @cached_property
     def _common_codec(self) -> str:
-        """The name of the codec that compresses the data blocks.
+        """The name of this file's compression codec, or "" if other files cannot reuse its blocks.
 
-        It is empty if the compressed blocks cannot be copied into another SST file.
+        Blocks cannot be reused if they need a compression dictionary or have an old SST format.
         """
         if self.footer.format_version < _SIZED_FORMAT or DICTIONARY in self.meta_blocks:
             return ""
@@ -361,10 +367,11 @@ class SstReader:
         return self._data_codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
 
     def _plain_meta(self, handle: BlockHandle, *, changed: bool = False) -> bytes:
-        """Read, verify and decompress the SST metadata block at `handle`.
+        """Read the SST metadata block at `handle`, verify its checksum, and return it decompressed.
 
-        Set `changed` if ingestion may have overwritten the block's global sequence number without
-        updating the checksum. The checksum may then also match with that number reset to 0.
+        Pass `changed=True` for the properties block of an ingested file. RocksDB may have
+        overwritten the global sequence number there without updating the checksum, and that
+        mismatch is then accepted.
         """
         if handle.size > MAX_META_BLOCK_SIZE:
             raise CorruptionError(

@@ -37,10 +37,11 @@ class PlainBlocks(Struct, frozen=True):
 
     @classmethod
     def sharing(cls, groups: Sequence[list[int]], spare: int = 0) -> list[PlainBlocks]:
-        """Allocate one shared buffer for several groups of uncompressed SST blocks.
+        """Allocate one buffer into which several groups of SST blocks can be decompressed.
 
-        `groups` holds the block sizes of each group, and `spare` extra bytes follow the last group.
-        Return one object per group, each referring to its section of the buffer.
+        `groups` lists the uncompressed block sizes of each group. Return one PlainBlocks per group,
+        each for its own section of the buffer. The buffer has `spare` unused bytes after the last
+        section.
         """
         starts = list(accumulate(map(sum, groups), initial=PADDING))
         data = np.empty(starts[-1] + spare + PADDING, np.uint8)

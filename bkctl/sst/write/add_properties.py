@@ -37,9 +37,10 @@ def is_extensible(sst: SstReader) -> bool:
 
 
 def tail_with_properties(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
-    """Build the bytes that replace an SST file's footer to add the table properties `noted`.
+    """Return a new ending for an SST file that adds the entries of `noted` to its table properties.
 
-    Raise CorruptionError if the file is corrupt or its format does not allow this.
+    The caller writes the returned bytes in place of the file's footer. Raise CorruptionError if the
+    file is corrupt or its SST format version is not 1 to 5.
     """
     footer = sst.footer
     index = footer.index

@@ -103,10 +103,10 @@ def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:
 
 
 def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> None:
-    """Copy the part of each key that is not shared with the previous key into `data` at `at`.
+    """Write the key suffixes `tails` into the SST block buffer `data`, at the offsets `at`.
 
-    For speed, the copy may overwrite the bytes after each key. Call this before writing the
-    trailers and values.
+    A suffix is the part of a key that remains after prefix compression. For speed, this function
+    may overwrite bytes after each suffix, so write the sequence numbers and values afterwards.
     """
     width = int(tails.lengths.max())
     if width and width <= int((tails.lengths + value_lengths).min()) + TRAILER_SIZE:

@@ -19,7 +19,7 @@ from bkctl.codec.strings import ByteStrings
 
 
 class BlockRows(Struct):
-    """A batch of keys and values to be written."""
+    """A batch of keys and values that is waiting to be written to an SST file."""
 
     keys: ByteStrings
     values: ByteStrings
@@ -39,12 +39,13 @@ ReusableBlock = tuple[int, int, bytes, StoredBlock]
 def find_reusable_blocks(
     pieces: Sequence[BlockRows], codec: str
 ) -> tuple[list[ReusableBlock], int]:
-    """Find the compressed blocks of source SST files that can be copied into a new file unchanged.
+    """Find the compressed blocks that can be copied from the source SST files into a new SST file.
 
-    A block qualifies if it uses `codec` and all its records are in the record batches `pieces`.
+    `pieces` are the batches of records to write. A source block can be copied if it is compressed
+    with `codec` and all its records appear consecutively in `pieces`.
 
-    Return the blocks, and the index of the first record that must wait for the next batch because
-    its block is still incomplete. If no record must wait, the index is the total number of records.
+    Return those blocks and the number of records that can be written now. The remaining records are
+    the beginning of a source block whose end has not arrived yet.
     """
     found: list[ReusableBlock] = []
     start, incomplete = 0, None

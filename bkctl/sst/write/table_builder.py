@@ -279,7 +279,7 @@ def _contiguous_chunks(blocks: Iterable[StoredBlock]) -> list[Piece]:
 
 
 def _taken(pieces: Iterable[BlockRows], index: I64) -> list[BlockRows]:
-    """Select the records at the ascending positions `index`, counted across all batches."""
+    """Return the records at the ascending positions `index` in the concatenation of `pieces`."""
     taken, start = [], 0
     for piece in pieces:
         first, stop = np.searchsorted(index, (start, start + len(piece)))

@@ -70,9 +70,9 @@ class Compression(Struct, frozen=True):
 
     @property
     def reused_codec(self) -> str:
-        """RocksDB's name of the codec whose source blocks are copied without recompression.
+        """The codec, by RocksDB's name, that a source SST block must have to be copied unchanged.
 
-        It is empty if all blocks must be recompressed.
+        It is "" if these settings require every block to be recompressed.
         """
         return "" if self.recompress or self.level is not None else _ROCKSDB_NAMES[self.codec]
 
@@ -150,8 +150,8 @@ class SstWriter:
         """
         try:
             pieces = self._table.add(keys, values)
-        except CorruptionError as e:
-            raise CorruptionError(f"{self.path.name}: {e}") from None
+        except CorruptionError as key_order_error:
+            raise CorruptionError(f"{self.path.name}: {key_order_error}") from None
         self._append(pieces)
 
     def finish(
@@ -164,8 +164,8 @@ class SstWriter:
         """
         try:
             pieces = self._table.finish(noted)
-        except CorruptionError as e:
-            raise CorruptionError(f"{self.path.name}: {e}") from None
+        except CorruptionError as key_order_error:
+            raise CorruptionError(f"{self.path.name}: {key_order_error}") from None
         self._append(pieces)
         self._wait()
         try:

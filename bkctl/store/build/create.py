@@ -177,14 +177,14 @@ class NewStore:
     def _error(
         self, error: Exception, corruption: tuple[str, ...] = ("Corruption: ",)
     ) -> BkctlError:
-        text = " ".join(str(error).split())
-        if text.startswith(corruption):
-            return CorruptionError(f"{self.path}: {text}")
-        if shortage := shortage_in_message(text):
+        rocksdb_message = " ".join(str(error).split())
+        if rocksdb_message.startswith(corruption):
+            return CorruptionError(f"{self.path}: {rocksdb_message}")
+        if shortage := shortage_in_message(rocksdb_message):
             return StorageError(f"{self.path}: cannot create the store: {shortage}")
         return StorageError(
-            f"{self.path}: cannot create the store: {text}; check space and permissions in "
-            "that directory"
+            f"{self.path}: cannot create the store: {rocksdb_message}; check space and "
+            "permissions in that directory"
         )
 
 

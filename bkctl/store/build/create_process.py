@@ -76,14 +76,16 @@ class StoreBuilder:
         """Finalize and close the store; raise StorageError on failure."""
         self._ask(_Finish(), "the new store")
 
-    def _ask(self, request: _Make | _Ingest | _Finish, what: str) -> RefusedFile | None:
+    def _ask(self, request: _Make | _Ingest | _Finish, error_prefix: str) -> RefusedFile | None:
         try:
             answers = list(self._helper.ask(request))
         except HelperDiedError as e:
             if e.is_crash:
-                raise CorruptionError(f"{what}: RocksDB crashed during ingestion ({e})") from None
+                raise CorruptionError(
+                    f"{error_prefix}: RocksDB crashed during ingestion ({e})"
+                ) from None
             raise WorkerDiedError(
-                f"{what}: the subprocess that builds the store ended unexpectedly: {e}"
+                f"{error_prefix}: the subprocess that builds the store ended unexpectedly: {e}"
             ) from None
         return answers[0] if answers else None
 

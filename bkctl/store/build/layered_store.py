@@ -110,12 +110,12 @@ class _LayeredDatabase(Database):
         if not isinstance(translated, CorruptionError):
             return translated
         text = str(translated)
-        names = [self._shown_names[n] for n in _FILE.findall(text) if n in self._shown_names]
-        if not names:
+        sst_names = [self._shown_names[n] for n in _FILE.findall(text) if n in self._shown_names]
+        if not sst_names:
             return translated
-        what = text.rpartition("Corruption: ")[2]
+        rocksdb_reason = text.rpartition("Corruption: ")[2]
         return CorruptionError(
-            f"{names[0]}: {_FILE.sub('the file', what)}; this SST file is corrupt"
+            f"{sst_names[0]}: {_FILE.sub('the file', rocksdb_reason)}; this SST file is corrupt"
         )
 
 

@@ -143,12 +143,12 @@ def _locate(
             else "not a RocksDB directory (no CURRENT file)"
         )
         near = next(filter(_is_data_directory, [path.parent, *sorted(path.iterdir())]), None)
-        suggestion = (
+        directory_to_use = (
             "the TiKV data directory or its db/ subdirectory"
             if manifests or near is None
             else f"{near}"
         )
-        raise SourceError(f"{path}: {problem}; specify {suggestion}")
+        raise SourceError(f"{path}: {problem}; specify {directory_to_use}")
     at_rest = _open_dictionaries(db_dir, master_key, warn)
     options = _newest_options(db_dir, at_rest)
     recycles = _recycles(options)

@@ -51,7 +51,9 @@ class MemoryFile:
 
     @property
     def path(self) -> Path:
-        """The /proc path at which the user's processes can open the file until it is closed."""
+        """A path under /proc through which other processes can open this in-memory file until
+        `close`.
+        """
         return Path(f"/proc/{os.getpid()}/fd/{self._fd}")
 
     @property
@@ -79,11 +81,12 @@ def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
         if free[place] >= needed:
             return PrivateFolder(_PREFIX, place)
     available = ", ".join(f"{place} has {size // _MIB} MiB free" for place, size in free.items())
+    available = available or f"{_SHARED_MEMORY} is not a tmpfs"
+    needed_mib = -(-needed // _MIB)
     raise StorageError(
         "cannot replay the write-ahead logs of an encrypted store in memory: this needs up to "
-        f"{-(-needed // _MIB)} MiB of a tmpfs; {available or f'{_SHARED_MEMORY} is not a tmpfs'}: "
-        "enlarge the tmpfs (mount -o remount,size=…, docker --shm-size), or set --work-dir to a "
-        "larger tmpfs"
+        f"{needed_mib} MiB of a tmpfs; {available}: enlarge the tmpfs "
+        "(mount -o remount,size=…, docker --shm-size), or set --work-dir to a larger tmpfs"
     )
 
 

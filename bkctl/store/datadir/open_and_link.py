@@ -158,22 +158,22 @@ def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> 
         yield piece if context is None else context.update(piece)
 
 
-def allow_descriptors(count: int, source: Path, what: str) -> None:
+def allow_descriptors(count: int, source: Path, kind_of_files: str) -> None:
     """Raise the process's soft limit on open files so that it can open `count` more files.
 
     Raise SourceError if the hard limit is too low. The error names the store `source` and uses
-    `what` to describe the files, for example "blob files".
+    `kind_of_files` to describe the files, for example "blob files".
     """
     needed = count + _SPARE_DESCRIPTORS
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft >= needed or soft == resource.RLIM_INFINITY:
         return
-    if hard != resource.RLIM_INFINITY and hard < needed:
+    if hard_limit != resource.RLIM_INFINITY and hard_limit < needed:
         raise SourceError(
-            f"{source}: {count} {what} must be kept open, but the limit on open files is {hard}; "
-            f"raise the limit (ulimit -n {needed}) and try again"
+            f"{source}: {count} {kind_of_files} must be kept open, but the limit on open files is "
+            f"{hard_limit}; raise the limit (ulimit -n {needed}) and try again"
         )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard_limit))
 
 
 def copy_prefix(descriptor: int, target: Path, size: int) -> None:

@@ -59,11 +59,10 @@ def note_added(db_dir: Path, ivs: Mapping[str, bytes]) -> None:
 
 
 def take_added(db_dir: Path) -> dict[str, bytes]:
-    """Return the initialization vector (IV) of each encrypted file newly added to a snapshot.
+    """Return the initialization vectors (IVs) that `note_added` saved in `db_dir`, by file name.
 
-    Another process that adds files to the store snapshot in `db_dir` lists their IVs with
-    `note_added`. This function returns that list by file name and deletes it, so that each file is
-    reported once.
+    They are needed to decrypt the files that another process has added to this store snapshot. The
+    saved list is deleted, so each file is returned only once.
     """
     path = db_dir / _ADDED
     if not path.exists():
@@ -80,7 +79,10 @@ class SnapshotFiles:
     """
 
     def __init__(self, db_dir: Path) -> None:
-        """Load the snapshot's file keys, if any; raise OSError if the snapshot is gone."""
+        """Load the encryption keys of the store snapshot in `db_dir`, if the snapshot is encrypted.
+
+        Raise OSError if the snapshot has been deleted.
+        """
         self._db_dir = db_dir
         self.keys: dict[str, FileKey] = {}
         if is_encrypted_snapshot(db_dir):

@@ -30,9 +30,9 @@ class StoreIdent(Struct, frozen=True):
 
 
 def expired_by(ts: int, api_version: int) -> int | None:
-    """Convert the TSO `ts` to Unix seconds, for comparison with RawKV expiry times.
+    """Return the TSO timestamp `ts` in Unix seconds, the unit of RawKV expiry times.
 
-    Return None for API V1, in which keys do not expire.
+    Return None if `api_version` is TiKV's API V1, in which keys never expire.
     """
     return None if api_version == API_V1 else physical_ms(ts) // 1000
 

@@ -76,7 +76,7 @@ class Database:
         return self._db.latest_sequence_number()
 
     def require(self, *families: str) -> None:
-        """Raise SourceError if the store is missing any of these column families."""
+        """Raise SourceError if the store lacks any column family named in `families`."""
         require_families(self._source, self.families, families)
 
     def get(self, family: str, key: bytes) -> bytes | None:
@@ -192,8 +192,8 @@ class Database:
                 f"{self._db_dir}: no space left for temporary files; "
                 "set TMPDIR or --work-dir to a directory with space"
             )
-        if shortage := shortage_in_message(text):
-            return StorageError(f"{self._source}: the store cannot be read: {shortage}")
+        if exhausted_resource := shortage_in_message(text):
+            return StorageError(f"{self._source}: the store cannot be read: {exhausted_resource}")
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):
             text = text.removeprefix("Corruption: ")

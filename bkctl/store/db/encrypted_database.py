@@ -122,8 +122,10 @@ class EncryptedDatabase(Database):
     def _store_error(self, error: Exception) -> BkctlError:
         """Convert a reader's exception to a bkctl error that names the store."""
         if isinstance(error, CorruptionError):
-            text = str(error)
-            return CorruptionError(f"{self._source}{'/' if _SINGLE_FILE in text else ': '}{text}")
+            problem = str(error)
+            # A message about one file starts with the file's name, which continues the path.
+            separator = "/" if _SINGLE_FILE in problem else ": "
+            return CorruptionError(f"{self._source}{separator}{problem}")
         if isinstance(error, OSError):
             return StorageError(
                 f"{self._source}: the store cannot be read ({error.strerror or error})"

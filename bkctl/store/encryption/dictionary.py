@@ -197,7 +197,11 @@ class PathFinder:
         return [real, *alike]
 
     def _inside(self, real: str) -> str | None:
-        """Return the path `real` relative to TiKV's data directory, or None if it is outside."""
+        """Return the symlink-free path `real` relative to TiKV's data directory, like
+        `db/000012.sst`.
+
+        Return None if the path is in neither the data directory nor the RocksDB directory.
+        """
         # Checked first: the RocksDB directory may be a symlink, or the data directory itself.
         if real.startswith(f"{self._db_dir}/"):
             at = os.path.relpath(self._db_dir, self._data_dir)

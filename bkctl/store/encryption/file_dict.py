@@ -143,7 +143,11 @@ class FileDictionary:
             rest = rest[used:]
 
     def _take_records(self, data: bytes) -> int:
-        """Apply the complete `file.dict` change records in `data`; return the bytes consumed."""
+        """Update the file entries from `data`, the change records that TiKV appended to
+        `file.dict`.
+
+        Return the number of bytes parsed. A partly written last record is left unparsed.
+        """
         pos = 0
         while pos + _RECORD_HEADER <= len(data):
             name_start = pos + _RECORD_HEADER

@@ -72,9 +72,10 @@ class MasterKeys:
         self._given, self._config, self._warn = given, config, warn
 
     def load(self, encrypted: Path) -> list[MasterKey]:
-        """Return the master keys to try when decrypting the file `encrypted`.
+        """Read and return the master keys: the one that the user specified, or else TiKV's own.
 
-        Raise SourceError if no master key file is found.
+        Raise SourceError if no master key file is found. The error names `encrypted`, the path of
+        the file that needs a master key.
         """
         if self._given is not None:
             return [read_master_key(self._given, self._warn)]

@@ -47,12 +47,13 @@ LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 
 
 class LogHistory(Struct, frozen=True):
-    """The facts in a MANIFEST from which missing write-ahead log (WAL) files are detected.
+    """What a MANIFEST says about write-ahead log (WAL) files; used to detect missing WAL files.
 
     - `next_file`: RocksDB's next file number when the MANIFEST was created.
     - `start_sequence`: RocksDB's last sequence number when the MANIFEST was created.
-    - `flushed_to`: a sequence number. WAL files newer than the MANIFEST hold only later writes.
-    - `named`: the numbers of those newer WAL files that the MANIFEST mentions and still needs.
+    - `flushed_to`: WAL files created after the MANIFEST hold only sequence numbers above this one.
+    - `named`: the numbers of the WAL files that were created after the MANIFEST, are mentioned in
+      it, and are still needed.
     - `kept_from`: the number of the oldest WAL file that RocksDB needs, or 0 if not recorded.
     """
 
@@ -72,10 +73,10 @@ class HistoryBuilder:
         self._records_min_log = False
 
     def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
-        """Record the WAL numbers in one version edit of the MANIFEST.
+        """Take note of the WAL files that one version edit of the MANIFEST mentions.
 
-        `numbers` maps the edit's tags to their values. `last_sequence` is the database's last
-        sequence number after the edit.
+        `numbers` holds the edit's numeric fields by tag, such as LOG_NUMBER. `last_sequence` is the
+        database's last sequence number after the edit.
         """
         # The edits that describe a MANIFEST's initial state have no next file number.
         self._records_min_log |= MIN_LOG_TO_KEEP in numbers

@@ -48,13 +48,13 @@ def with_files(
     state: ManifestState,
     next_log: int,
 ) -> Iterator[bytes]:
-    """Yield the bytes of a copy of a MANIFEST that also lists the SST files from a WAL replay.
+    """Yield the bytes of a new MANIFEST: the original one plus the SST files created by WAL replay.
 
     - `blocks`, `path`: the content of the original MANIFEST, and its path for error messages.
-    - `files`: the SST files to add. They are in level 0, where approximate key bounds are
-      harmless.
-    - `state`: the source of the column families and the last sequence number.
-    - `next_log`: WAL files with a lower number are marked obsolete, as `files` replace them.
+    - `files`: the level 0 SST files to add. Their key bounds may be approximate.
+    - `state`: the parsed MANIFEST, which supplies the column families and last sequence number.
+    - `next_log`: the number of the first WAL file that has not been replayed. Older WAL files are
+      marked obsolete.
     """
     ends = chain([_release_wals_edit(state, next_log)], _log_numbers(state, next_log))
     records = read_records(blocks, path, torn_tail_ok=True)

@@ -26,9 +26,11 @@ FAMILY = "write"
 
 
 class Move(Struct, frozen=True):
-    """An SST file of the write CF that was ingested into the database or dropped from it.
+    """The key range of an SST file that was ingested into TiKV's write CF, or deleted from it
+    whole.
 
-    `edit` is the number of the MANIFEST edit that did so. Both key bounds are inclusive.
+    Flushes and compactions do not count. `edit` is the position in the MANIFEST of the version edit
+    that records the change. Both key bounds are inclusive.
     """
 
     edit: int
@@ -77,11 +79,11 @@ else:
 
 
 class Newest(Struct, frozen=True):
-    """Identifies the newest write CF record in a store's write-ahead log (WAL).
+    """A fingerprint of the last record that the write-ahead log (WAL) holds for TiKV's write CF.
 
-    A later backup uses it to detect that the store was reset to an older state. `sequence` is the
-    record's sequence number, and `key` is a checksum of its key. Both are 0 if the WAL has no such
-    record.
+    The next incremental backup uses the fingerprint to detect a store that was reverted to older
+    data. `sequence` is the record's sequence number, and `key` is a checksum of the record's key.
+    Both are 0 if the WAL has no record for the write CF.
     """
 
     sequence: Count = 0
@@ -121,10 +123,11 @@ class Lineage(Struct, frozen=True):
         }
 
     def moves_since(self, earlier: Lineage, edits: Edits) -> list[Span] | None:
-        """Return the key ranges of the SST files ingested or dropped since the state `earlier`.
+        """Return the key ranges of the SST files ingested or deleted whole since an earlier backup.
 
-        `edits` is the history of the current MANIFEST. Return None if that history does not go back
-        to `earlier`, for example because RocksDB has started a new MANIFEST.
+        `earlier` is the database state saved by that backup, and `edits` is the history of the
+        current MANIFEST. Return None if the history does not reach back to that backup, for example
+        because RocksDB has started a new MANIFEST.
         """
         if self.manifest != earlier.manifest or not 0 < earlier.edits <= len(edits.checksums):
             return None

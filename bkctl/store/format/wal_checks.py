@@ -109,9 +109,10 @@ def _check_tracked(logs: Sequence[OpenLog], state: ManifestState) -> None:
 
 
 def _check_none_missing(read: Sequence[_ReadLog], state: ManifestState, options: int) -> None:
-    """Raise CorruptionError if a WAL file other than the newest is missing or empty.
+    """Raise CorruptionError if a WAL file that should hold writes is missing or empty.
 
-    RocksDB does not start a new WAL file while the newest one is empty.
+    Only the newest WAL file may be empty. `read` holds the WAL files found, `state` is the parsed
+    MANIFEST, and `options` is the file number of the newest OPTIONS file.
     """
     newest = max((wal.log.number for wal in read), default=0)
     present = {wal.log.number for wal in read if wal.found.size or wal.found.trouble} | {newest}
@@ -130,14 +131,13 @@ def _check_none_missing(read: Sequence[_ReadLog], state: ManifestState, options:
 def _expected_wal_numbers(present: Set[int], state: ManifestState, options: int) -> set[int]:
     """Return the numbers of the WAL files that must exist in a store that has accepted writes.
 
-    `present` holds the numbers of the WAL files found, and `options` is the number of the newest
-    OPTIONS file.
-
-    When RocksDB opens a database, it uses three file numbers in this order: one that it records in
-    the MANIFEST but gives to no file, one for a new WAL file, and one for the OPTIONS file. A
-    recorded number above `options` therefore belongs to a real WAL file. The WAL file created on
-    opening has a number below `options`.
+    `present` holds the numbers of the WAL files found, `state` is the parsed MANIFEST, and
+    `options` is the file number of the newest OPTIONS file.
     """
+    # When RocksDB opens a database, it uses three file numbers in this order: one that it records
+    # in the MANIFEST but gives to no file, one for a new WAL file, and one for the OPTIONS file.
+    # A recorded number above `options` therefore belongs to a real WAL file. The WAL file created
+    # on opening has a number below `options`.
     oldest = state.log_history.kept_from
     if not oldest:
         return set()
@@ -151,7 +151,7 @@ def _expected_wal_numbers(present: Set[int], state: ManifestState, options: int)
 def _select_wals(
     read: Sequence[_ReadLog], state: ManifestState
 ) -> tuple[list[_ReadLog], _ReadLog | None]:
-    """Return the WAL files to replay, and the corrupt one at which replay stops, if any."""
+    """Return the WAL files to replay, and the corrupt WAL file that ends the replay or None."""
     taken: list[_ReadLog] = []
     last: _ReadLog | None = None
     damaged: _ReadLog | None = None
@@ -169,33 +169,37 @@ def _select_wals(
 
 
 def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestState) -> None:
-    """Raise CorruptionError if writes are missing between two WAL files or before the oldest."""
-    first, history = this.found.first or 0, state.log_history
+    """Raise CorruptionError if sequence numbers are missing before the WAL file `this`.
+
+    `last` is the previous WAL file. If `last` is None, `this` must continue where the data already
+    flushed to SST files ends.
+    """
+    first_sequence, history = this.found.first or 0, state.log_history
     if last is not None and last.found.next is not None:
-        missing, what = range(last.found.next, first), "the previous WAL file"
+        missing, preceding_data = range(last.found.next, first_sequence), "the previous WAL file"
         explained = _may_be_ingested(missing, last.log.number, state)
     else:
-        missing, what = range(history.flushed_to + 1, first), "the flushed data"
+        missing, preceding_data = range(history.flushed_to + 1, first_sequence), "the flushed data"
         is_oldest = this.log.number <= max(state.min_log_number, history.kept_from)
         explained = is_oldest or _may_be_ingested(missing, history.next_file, state)
     if missing and not explained:
         raise CorruptionError(
             f"{this.log.path}: the writes with RocksDB sequence numbers {missing[0]} to "
-            f"{missing[-1]} are missing: {what} ends with {missing[0] - 1}, and this WAL file "
-            f"starts with {first}; {_INCOMPLETE}"
+            f"{missing[-1]} are missing: {preceding_data} ends with {missing[0] - 1}, and this "
+            f"WAL file starts with {first_sequence}; {_INCOMPLETE}"
         )
 
 
 def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
-    """Return whether SST ingestion can explain a gap in the WAL's sequence numbers.
+    """Return whether SST ingestion, rather than lost writes, can explain a gap in the WAL.
 
-    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the gap,
-    `log` is the number of the WAL file before the gap, and `state` is the parsed MANIFEST.
-
-    The MANIFEST does not list ingested files that were compacted before it was created. An older
-    gap is therefore accepted if there are enough unexplained file numbers for one ingested file per
-    missing sequence number.
+    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the range
+    of absent sequence numbers, `log` is the number of the WAL file before the gap, and `state` is
+    the parsed MANIFEST.
     """
+    # The MANIFEST does not list ingested files that were compacted before it was created. An older
+    # gap is therefore accepted if there are enough unexplained file numbers for one ingested file
+    # per missing sequence number.
     history = state.log_history
     ingested = {number for number in state.ingested if number in missing}
     if len(ingested) == len(missing):
@@ -210,11 +214,13 @@ def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
 def _check_damage(
     damaged: _ReadLog, read: Sequence[_ReadLog], state: ManifestState, *, point_in_time: bool
 ) -> None:
-    """Raise CorruptionError unless replay may stop at the corrupt record in the WAL file `damaged`.
+    """Raise CorruptionError unless the writes after a corrupt WAL record can safely be ignored.
 
-    Replay may stop there if the record is a partly written last write, or if `point_in_time`
-    recovery was requested. It may never stop there if the SST files in the MANIFEST `state` hold
-    later writes. `read` holds the validation results of all WAL files.
+    They can be ignored if the record is just a partly written last write, or if the user chose
+    `point_in_time` recovery. In both cases, no SST file may hold later writes.
+
+    `damaged` is the corrupt WAL file, `read` holds all WAL files, and `state` is the parsed
+    MANIFEST.
     """
     log, found = damaged.log, damaged.found
     newer = [this for this in read if this.log.number > log.number and this.found.first is not None]
@@ -223,23 +229,22 @@ def _check_damage(
     ahead = _flushed_beyond(log.number, state)
     if not ahead and (point_in_time or (found.is_torn and not newer)):
         return
-    where = "" if found.is_torn else ", and valid records follow it"
-    remedy = (
-        f"{ahead[0].name} holds writes from after the corruption; {_INCOMPLETE}" if ahead else ""
-    )
-    raise CorruptionError(
-        f"{log.path}: the write-ahead log is corrupt: "
-        f"{found.trouble}{where}{'; newer logs follow it' if newer else ''}; "
-        f"{remedy or _POINT_IN_TIME}"
-    )
+    problem = found.trouble
+    if not found.is_torn:
+        problem += ", and valid records follow it"
+    if newer:
+        problem += "; newer logs follow it"
+    advice = _POINT_IN_TIME
+    if ahead:
+        advice = f"{ahead[0].name} holds writes from after the corruption; {_INCOMPLETE}"
+    raise CorruptionError(f"{log.path}: the write-ahead log is corrupt: {problem}; {advice}")
 
 
 def _check_not_truncated(taken: Sequence[_ReadLog], state: ManifestState) -> None:
-    """Raise CorruptionError if SST files hold newer writes than the WAL, which is then truncated.
+    """Raise CorruptionError if an SST file proves that the end of the WAL is missing.
 
-    `taken` holds the WAL files to be replayed, and `state` is the parsed MANIFEST. Only column
-    families that were flushed after the last WAL file with writes was closed are compared. Ingested
-    SST files are ignored.
+    The proof is a flushed (not ingested) record with a higher sequence number than any in the WAL.
+    `taken` holds the WAL files to be replayed, and `state` is the parsed MANIFEST.
     """
     last = next((this for this in reversed(taken) if this.found.first is not None), None)
     if last is None or any(tracked.number == last.log.number for tracked in state.tracked_logs):
@@ -255,6 +260,9 @@ def _check_not_truncated(taken: Sequence[_ReadLog], state: ManifestState) -> Non
 
 
 def _flushed_beyond(number: int, state: ManifestState) -> list[LiveFile]:
-    """Return the SST files of column families flushed after WAL file `number` was closed."""
+    """Return all SST files of the column families that no longer need the WAL file `number`.
+
+    Such a column family was flushed after that WAL file was closed.
+    """
     families = {family.id for family in state.family_logs if family.log_number > number}
     return [file for file in state.live_files if file.family_id in families]

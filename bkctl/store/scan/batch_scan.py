@@ -34,15 +34,15 @@ Stored = tuple[ByteStrings, StoredValues]
 
 
 class Ways(Struct, frozen=True):
-    """The data sources that a scan can use to read one column family.
+    """What a scan needs in order to read one column family of a store.
 
-    - `tables`: returns the SST files, which bkctl normally reads itself. It raises
-      UnreadableError if they do not hold the entire column family.
-    - `plain`: starts a slower scan through RocksDB if bkctl's own readers fail. It receives the
-      start key and the error.
-    - `blobs`: reads values from Titan's blob files.
-    - `reused_codec`: a compression codec. Blocks that use it are also kept in compressed form,
-      so that an SST writer can copy them without recompressing.
+    - `tables`: a function that returns the SST files for bkctl's own reader. The function raises
+      UnreadableError if some records of the column family are not in those files.
+    - `plain`: a function that starts a slower scan through RocksDB if bkctl's own reader fails.
+      Its arguments are the key to start at and the reader's error.
+    - `blobs`: the reader for values in Titan's blob files.
+    - `reused_codec`: the compression codec of the backup being written. Blocks that already use
+      this codec are also kept compressed, so that they can be copied into the backup.
     """
 
     tables: Callable[[], Tables]

@@ -93,10 +93,11 @@ def records(
 def _stored_blocks(
     columns: Columns, file_blocks: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> StoredBlocks | None:
-    """Return the compressed blocks that can be copied unchanged into a backup's SST file.
+    """Return the compressed blocks that can be copied unchanged into a backup's SST file, or None.
 
-    A block qualifies if all its records are values with sequence number 0. Return None if no block
-    does.
+    A block can be copied if it holds only Put records with sequence number 0. The arguments are the
+    same data in three forms: decoded (`columns`), compressed (`file_blocks`) and decompressed
+    (`blocks`).
     """
     if not any(group.blocks.stored[0].codec for group in file_blocks):
         return None

@@ -19,10 +19,11 @@ _Record = tuple[bytes, bytes]
 
 
 class HiddenKeys:
-    """Key ranges that scans of certain column families must skip, because files were corrupt.
+    """Key ranges that are left out when a store with corrupt files is salvaged.
 
-    The surviving records of these keys may be outdated. The ranges are sorted and disjoint, and
-    their keys are in the form that RocksDB stores.
+    The newest version of a key in these ranges may be lost, so a scan could otherwise return
+    outdated data. The ranges apply only to the column families `families`. They are sorted and
+    disjoint, and their bounds are RocksDB keys.
     """
 
     def __init__(self, intervals: Iterable[tuple[bytes, bytes]], families: Sequence[str]) -> None:
@@ -48,13 +49,13 @@ class HiddenKeys:
         return family in self._families
 
     def has(self, key: bytes) -> bool:
-        """Return whether a stored key is in an excluded range."""
+        """Return whether the RocksDB key `key` is in one of the ranges that scans must skip."""
         return bisect_right(self._bounds, key) % 2 == 1
 
     def shown(self, keys: ByteStrings) -> I64 | None:
-        """Return the positions in the sorted batch `keys` that are outside all excluded ranges.
+        """Return the positions of those sorted `keys` that are not in a range that scans must skip.
 
-        Return None if the batch has no excluded key.
+        Return None, as a shortcut, if no key has to be skipped.
         """
         total = len(keys)
         # Each bound between the first and the last key toggles the exclusion.

@@ -148,10 +148,10 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Hold back the records that sort after the position `bound` until the next merge.
+        """Remove the records that sort after `bound` from the batches `pieces`, and save them for
+        later.
 
-        Records after `bound` cannot be returned yet, because unread blocks may hold earlier keys.
-        They are removed from the record batches `pieces` in place.
+        The scan cannot return those records yet, because unread SST blocks may hold smaller keys.
         """
         before: list[Columns] = []
         after: list[Columns] = []
@@ -166,9 +166,10 @@ class MergedScan:
         self._held_back = merge(after).compact() if after else None
 
     def _read(self) -> None:
-        """Read the data blocks for the next batch from the sorted runs of SST files.
+        """Read enough SST data blocks for the next batch of records.
 
-        The run whose read position has the lowest key is always advanced first.
+        The sorted run (set of non-overlapping SST files) that is furthest behind in key order is
+        read first, so that all runs advance together.
         """
         left = self._wanted
         least = left // (_STEPS * max(1, len(self._cursors)))
@@ -188,7 +189,9 @@ class MergedScan:
             cursor.read()
 
     def _inside(self, merged: Columns) -> Columns | None:
-        """Trim a batch to the scan's range, as the first and last blocks may have other keys."""
+        """Return the records of `merged` that are within the scan's key range,
+        or None if none are.
+        """
         keys, count = merged.keys, range(len(merged))
         if self._lower <= keys[0] and keys[len(merged) - 1] < self._upper:
             return merged
@@ -279,9 +282,10 @@ def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
 
 
 def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
-    """Concatenate the values of several record batches and rearrange them in `order`.
+    """Return the values of all record batches `pieces`, in the merged order given by `order`.
 
-    The result keeps track of the compressed source blocks that an SST writer can still copy.
+    `order` holds positions in the concatenated batches. Compressed source blocks stay attached to
+    the result if an SST writer can still copy them unchanged.
     """
     values = ByteStrings.joined([piece.values for piece in pieces]).take(order)
     if any(piece.values.blocks is not None for piece in pieces):

@@ -41,11 +41,12 @@ class Lookup:
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
         """Look up the sorted `keys` in the SST files and return the newest value of each.
 
-        About `plain_bytes` uncompressed bytes are read, and at most twice that, except that each
-        sorted run may always read one block. The result may therefore cover only the first few
-        keys, but always at least one. Return None if one of those keys is missing or deleted.
+        To limit memory, reading stops after about `plain_bytes` uncompressed bytes (at most twice
+        that, plus one block per sorted run of SST files). The result may then hold values for only
+        the first few keys, but always for at least one.
 
-        Raise UnreadableError, CorruptionError or StorageError if the SST files cannot be read.
+        Return None if a key that was looked up does not exist. Raise UnreadableError,
+        CorruptionError or StorageError if the SST files cannot be read.
         """
         listed, count = keys.tolist(), len(keys)
         newest = np.zeros(count, np.uint64)

@@ -106,9 +106,10 @@ def _place(records: list[_Record], key: bytes) -> int:
 def _check_order(
     records: list[_Record], last: tuple[bytes, int] | None
 ) -> tuple[bytes, int] | None:
-    """Raise CorruptionError unless `records` are in internal key order and sort after `last`.
+    """Raise CorruptionError unless the `records` of an SST block are in RocksDB's key order.
 
-    Return the sort key of the final record, to be passed as `last` for the next block.
+    Return the position of the final record in that order. Pass the result as `last` when checking
+    the next block, so that the order between blocks is checked too.
     """
     for key, inverted, _ in records:
         if last is not None and (key, inverted) <= last:
@@ -131,10 +132,10 @@ def _decoded(block: bytes, sequence: int | None) -> list[_Record]:
                 "built-in reader does not support"
             )
         trailers = [sequence << KIND_BITS | trailer for trailer in trailers]
-    unknown = [t & _KIND_MASK for t in trailers if t & _KIND_MASK not in _KINDS]
-    if unknown:
+    unknown_types = [t & _KIND_MASK for t in trailers if t & _KIND_MASK not in _KINDS]
+    if unknown_types:
         raise UnreadableError(
-            f"unsupported record type in an SST file: a record is {kind_name(unknown[0])}"
+            f"unsupported record type in an SST file: a record is {kind_name(unknown_types[0])}"
         )
     inverted = (_MAX_TRAILER - trailer for trailer in trailers)
     return list(zip(keys, inverted, values, strict=True))

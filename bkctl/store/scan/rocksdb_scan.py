@@ -47,13 +47,15 @@ class RecordScan(Protocol):
 
 
 class Takes(Protocol):
-    """A source of records in key order; `take` returns an empty list at the end."""
+    """A scan whose `take(count)` returns the next (key, value) pairs in key order, or [] at the
+    end.
+    """
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]: ...
 
 
 class RecordReader(Protocol):
-    """Read access to a local or remote store's records; see `bkctl.store.db.database.Database`."""
+    """The interface for reading keys and values from a store, whether it is local or remote."""
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the value of `key` in a column family, or None if the key does not exist."""

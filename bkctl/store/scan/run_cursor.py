@@ -34,16 +34,17 @@ def position(columns: Columns, index: int) -> Position:
 
 
 class Cursor:
-    """Reads the data blocks of one sorted run (non-overlapping SST files) in `[lower, upper)`.
+    """A read position in one sorted run, which is a sequence of non-overlapping SST files.
 
-    `plan` chooses blocks from the file indexes, and `read` then fetches them together.
+    The cursor reads the data blocks for the keys `[lower, upper)`. Call `plan` to choose the next
+    blocks, and then `read` to fetch them.
 
-    - `reached`: after `read`, the sort key up to which all records have been read.
-    - `stretches`: the blocks that are read but not yet decoded, grouped by read.
+    - `reached`: all records up to this key and version have been read, once `read` has returned.
+    - `stretches`: the blocks that have been read but not yet decoded, one item per read.
     - `size`: the uncompressed size of those blocks.
     - `taken`: the number of bytes decoded so far.
-    - `reused_codec`: a compression codec. Blocks that use it are also kept in compressed form,
-      so that an SST writer can copy them.
+
+    Blocks compressed with `reused_codec` are also kept compressed, for an SST writer to copy.
     """
 
     def __init__(
@@ -69,11 +70,12 @@ class Cursor:
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Choose the data blocks that the next `read` fetches from the current SST file.
+        """Choose the next data blocks for `read` to fetch; return their estimated uncompressed
+        size.
 
-        At least one block is chosen, and roughly between `least` and `most` uncompressed bytes.
-        Within those limits, the blocks extend past the key `beyond`, or as far as possible if that
-        is None. Return their estimated uncompressed size.
+        Blocks of the current SST file are chosen until they pass the key `beyond` and total about
+        `least` uncompressed bytes. The total is limited to about `most` bytes, but at least one
+        block is chosen. If `beyond` is None, only `most` applies.
         """
         table = self._table
         if table is None:
@@ -149,14 +151,14 @@ class Cursor:
         return True
 
     def release_decoded(self) -> None:
-        """Release the blocks that have been decoded."""
+        """Free the SST blocks that this cursor has read; call this after decoding their records."""
         self.stretches, self._read_starts = [], []
         self.taken, self.size = self.taken + self.size, 0
 
     def note_decoded_range(self, first: Position, last: Position) -> None:
-        """Record the sort keys of the first and last record that were just decoded.
+        """Advance the cursor past a newly decoded batch, whose records span `first` to `last`.
 
-        Raise CorruptionError if `first` does not sort after the records decoded earlier.
+        Raise CorruptionError if the batch does not sort after the previous batch.
         """
         if self._last is not None and first <= self._last:
             raise CorruptionError(
@@ -171,15 +173,14 @@ def decoded(
 ) -> tuple[list[Columns], list[Columns]]:
     """Decode the SST data blocks that the `cursors` have read into record batches.
 
-    - `cursors`: one reader per sorted run (non-overlapping SST files).
+    - `cursors`: one reader per sorted run (sequence of non-overlapping SST files).
     - `suffixes`: a filter on MVCC timestamps. Records that do not match may be omitted.
-    - `held_back`: the records left over from the previous merge. Their values are moved into
-      the one buffer that all decoded values share.
-    - `most`: the record limit. If there are more records, some blocks are left for a later
-      call.
+    - `held_back`: records decoded earlier that the scan has not returned yet. Their values are
+      moved into the same buffer as the new values, so that both can be merged.
+    - `most`: the maximum number of records to decode. Excess blocks are left for a later call.
 
-    Return two lists: the batches that are sorted, and the batches that still need sorting. Raise
-    UnreadableError or CorruptionError if a block cannot be decoded.
+    Return two lists: the batches that are in key order, and the batches that still need sorting.
+    Raise UnreadableError or CorruptionError if a block cannot be decoded.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
     if not read:
@@ -235,9 +236,10 @@ def _decode(
 def _at_most(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int | None
 ) -> tuple[Columns, PlainBlocks]:
-    """Decode the cursors' blocks, leaving some for later if they hold more than `most` records.
+    """Decode up to `most` records from the SST blocks that the `cursors` have read.
 
-    At least one block per cursor is decoded. Return the records and the uncompressed blocks.
+    Excess blocks are left for a later call. At least one block per cursor is decoded, even if that
+    exceeds `most`. Return the records, and the blocks as decompressed into the buffer `room`.
     """
     while True:
         try:
@@ -254,10 +256,11 @@ def _positions(columns: Columns, index: I64) -> list[Position]:
 
 
 def _check_order(columns: Columns, starts: I64) -> None:
-    """Raise CorruptionError unless each section of a record batch is in RocksDB's key order.
+    """Raise CorruptionError if the records that were read from any one sorted run are out of order.
 
-    The batch `columns` has one section per sorted run of SST files, and `starts` holds the first
-    row of each. Also set `columns.is_distinct` if the keys of the entire batch strictly ascend.
+    `columns` holds the records of several sorted runs (sequences of non-overlapping SST files), one
+    run after another. `starts` holds the position of each run's first record. As a side effect, set
+    `columns.is_distinct` if all keys ascend even across the runs.
     """
     if columns.is_distinct:
         return

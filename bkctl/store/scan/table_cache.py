@@ -99,11 +99,11 @@ class SstTable:
         return first, min(stop, len(self))
 
     def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
-        """Choose how many data blocks to read next; return the number of the first block to leave.
+        """Return `end` such that the data blocks numbered `[first, end)` should be read next.
 
-        - `first`, `stop`: the half-open range of block numbers to choose from.
-        - `least`, `most`: the approximate minimum and maximum of compressed bytes to read.
-        - `beyond`: the key that the read should reach, or None to read up to the maximum.
+        The read is extended until it reaches the key `beyond` and has about `least` compressed
+        bytes. It is limited to about `most` compressed bytes, and `end` never exceeds `stop`. If
+        `beyond` is None, only those two limits apply.
         """
         offsets, start = self._offsets, self._offsets[first]
         if beyond is not None:
@@ -124,7 +124,9 @@ class SstTable:
         return self._separators[block]
 
     def block_of(self, key: bytes) -> int | None:
-        """Return the number of the block that can hold the newest record of `key`, or None."""
+        """Return the number of the data block in which to look for `key`; None if past the last
+        block.
+        """
         block = bisect_left(self._separators, key)
         return block if block < len(self._separators) else None
 
@@ -298,7 +300,9 @@ class Tables:
         return table
 
     def view(self) -> SnapshotFiles:
-        """Return the object that opens, and if necessary decrypts, the snapshot's files."""
+        """Return the SnapshotFiles through which the store snapshot's files are opened and
+        decrypted.
+        """
         if self._snapshot_files is None:
             self._snapshot_files = SnapshotFiles(self.db_dir)
         return self._snapshot_files

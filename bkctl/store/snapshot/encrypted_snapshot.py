@@ -119,8 +119,8 @@ class EncryptedSnapshot(StoreSnapshot):
         try:
             for batch in read_batches(path, number, self.open_copy):
                 yield (with_marked_indexes(batch) if has_blobs else None) or batch
-        except CorruptionError as e:
-            raise CorruptionError(f"{self.source / path.name}: {e}") from None
+        except CorruptionError as wal_corruption:
+            raise CorruptionError(f"{self.source / path.name}: {wal_corruption}") from None
 
     def _load_added_keys(self) -> None:
         """Load the encryption keys of files that another process added to the snapshot."""
@@ -152,10 +152,12 @@ class EncryptedSnapshot(StoreSnapshot):
             self._find_log_key(log)
 
     def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> None:
-        """Look up the encryption key of the store file `path` and record it under `name`.
+        """Look up the encryption key of the store file `path` and save it for the snapshot file
+        `name`.
 
-        `what` is the file's type for the error message. `is_plain` says whether the file is valid
-        without decryption. Raise CorruptionError if it is not and has no key.
+        Raise CorruptionError if TiKV's `file.dict` has no key for the file, unless `is_plain` says
+        that the file is valid unencrypted. `what` describes the file in that error, for example
+        "SST file".
         """
         key = self._at_rest.key_of(path)
         if key is not None:
@@ -205,7 +207,9 @@ class EncryptedSnapshot(StoreSnapshot):
         self._put(folder / KEYS, [encode_keys({**keys, OWN: own})])
 
     def _put(self, link: Path, chunks: Iterable[bytes]) -> None:
-        """Write `chunks` to an in-memory file and point `link` at it, replacing any earlier one."""
+        """Write `chunks` to a new in-memory file, and create or replace the symlink `link` to that
+        file.
+        """
         file = MemoryFile(chunks)
         link.unlink(missing_ok=True)
         if (before := self._in_memory.pop(link, None)) is not None:

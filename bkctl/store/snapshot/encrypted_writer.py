@@ -45,9 +45,11 @@ class LogPiece(Struct, frozen=True):
     size: int
 
     def write(self, folder: Path, state: ManifestState) -> None:
-        """Create a RocksDB database in the empty directory `folder`, with this chunk as its WAL.
+        """Write these WAL records into the empty directory `folder`, as a database RocksDB can
+        replay.
 
-        The database has the column families of `state`. Raise OSError on failure.
+        The database has no SST files, and has the column families of the parsed MANIFEST `state`.
+        Raise OSError on failure.
         """
         (folder / _MANIFEST).write_bytes(b"".join(empty_manifest(state, max(self.batches) + 1)))
         (folder / "CURRENT").write_text(f"{_MANIFEST}\n")

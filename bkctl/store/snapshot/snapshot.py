@@ -163,7 +163,9 @@ class StoreSnapshot:
 
     @contextlib.contextmanager
     def _own_manifest(self) -> Iterator[tuple[Path, Iterator[bytes]]]:
-        """Open the snapshot's MANIFEST and yield its path and its log blocks."""
+        """Open the snapshot's copy of the MANIFEST; yield its path and an iterator over its
+        contents.
+        """
         path = own_manifest(self.db_dir)
         with self.open_copy(path) as reader:
             yield path, read_blocks(reader.read_at, reader.size)
@@ -288,9 +290,10 @@ class StoreSnapshot:
         return logs
 
     def _lineage(self) -> Lineage:
-        """Return the database state that a later incremental backup uses to detect changes.
+        """Summarize the MANIFEST and SST files, so that the next incremental backup can detect
+        changes.
 
-        The state is that of the store before the WAL is replayed.
+        The summary describes the store as TiKV left it, before bkctl replays the WAL.
         """
         state, edits = self.state, self.state.edits
         files = [file for file in state.live_files if file.family == FAMILY]

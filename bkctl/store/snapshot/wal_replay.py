@@ -75,7 +75,7 @@ def flush_logs_in_process(db_dir: Path, source: Path) -> None:
 
 
 class _Flusher:
-    """Handles replay requests inside the subprocess; it returns no results."""
+    """Runs in a subprocess and, for each request, replays a store snapshot's WAL into SST files."""
 
     def __call__(self, request: tuple[Path, Path]) -> tuple[object, ...]:
         _flush(*request)

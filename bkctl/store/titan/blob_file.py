@@ -79,7 +79,8 @@ class BlobFile:
         self._codec = Decompressor(_COMPRESSION_FORMAT, dictionary)
 
     def read(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[bytes]:
-        """Return the raw records at the ascending `offsets`, combining nearby reads.
+        """Return the blob records with the given ascending file `offsets` and `sizes`, still
+        compressed.
 
         Raise CorruptionError if a record has the wrong size or checksum.
         """
@@ -159,9 +160,9 @@ class BlobFile:
             )
         return plain[pos:]
 
-    def damage(self, offset: int, what: str) -> CorruptionError:
-        """Return a CorruptionError that reports the problem `what` at `offset` in this file."""
-        return CorruptionError(f"{self.name}: at offset {offset}: {what}")
+    def damage(self, offset: int, problem: str) -> CorruptionError:
+        """Return a CorruptionError that reports `problem` at byte `offset` of this blob file."""
+        return CorruptionError(f"{self.name}: at offset {offset}: {problem}")
 
     def _check_place(self, start: int, largest: int, end: int) -> None:
         if start < self._start or end > self._end:

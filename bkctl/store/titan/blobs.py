@@ -107,10 +107,11 @@ class Blobs:
         return joined.take(places)
 
     def _fetch(self, keys: ByteStrings, indexes: ByteStrings, room: list[int]) -> list[bytes]:
-        """Read the values of `keys` from Titan blob files, in order, up to a size limit.
+        """Read the values of `keys` from Titan blob files; return as many as fit in a size limit.
 
-        `indexes` holds each key's encoded reference to a blob file. `room[i]` is the limit on the
-        total size of values 0 to `i`. The first value is always returned.
+        `indexes` holds each key's blob index (its reference to a blob file). Value `i` is returned
+        only if it and all earlier values total at most `room[i]` bytes. The first value is always
+        returned.
         """
         places = self._parse(keys, indexes)
         limit = int(max(room[0], 1) / self._growth)
@@ -149,13 +150,14 @@ class Blobs:
     def _parse(self, keys: ByteStrings, indexes: ByteStrings) -> BlobIndexes:
         try:
             return BlobIndexes.parse(indexes)
-        except CorruptionError as e:
+        except CorruptionError as invalid_blob_index:
             raise CorruptionError(
-                f"{self._display_dir.parent}: {e}, at or after key {keys[0].hex().upper()}"
+                f"{self._display_dir.parent}: {invalid_blob_index}, at or after key "
+                f"{keys[0].hex().upper()}"
             ) from None
 
     def _file(self, number: int, key: bytes) -> BlobFile:
-        """Return blob file `number`, opening it if needed; `key` is named in errors."""
+        """Return the open blob file `number`; errors mention `key`, whose value is being read."""
         opened = self._open.get(number)
         if opened is None:
             opened = self._opened(number, key)

@@ -45,14 +45,14 @@ _BLOB_INDEXES = (16, 17)
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
-    """Return a copy of a WAL write batch that standard RocksDB can replay despite Titan's entries.
+    """Return a copy of a WAL write batch from Titan, changed so that standard RocksDB can replay
+    it.
 
-    Standard RocksDB rejects Titan's blob indexes (references to values in blob files), but copies
-    them unchanged once their type byte is 0. This function sets that byte. Return None if the batch
-    has no blob index.
+    Titan writes blob indexes (references to values in blob files), which standard RocksDB accepts
+    only if their first byte is 0. The copy has that byte set to 0 in every blob index.
 
-    Entries that cannot be parsed are left for RocksDB to report. Raise CorruptionError for a blob
-    index of unknown type.
+    Return None if the batch has no blob index and so needs no change. Raise CorruptionError for a
+    blob index of unknown type. Malformed entries are left for RocksDB to report.
     """
     if not any(tag in batch for tag in _BLOB_INDEXES):
         return None

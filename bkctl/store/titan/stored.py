@@ -30,6 +30,6 @@ class StoredValues(Struct):
         return StoredValues(self.strings.slice(start, stop), is_blob)
 
     def thinned(self, index: I64) -> StoredValues:
-        """Return the values at the given ascending positions."""
+        """Return a batch with only the values at the ascending positions `index`."""
         is_blob = None if self.is_blob is None else self.is_blob[index]
         return StoredValues(self.strings.thinned(index), is_blob)
