@@ -92,7 +92,7 @@ class OpenStore(Protocol):
         """
 
     def rest(self) -> None:
-        """Let the store release resources, because the caller will not read from it for a while."""
+        """Tell this object that it will not be read for a while, so that it can free resources."""
 
     def close(self) -> None:
         """Release the store; may be called twice."""

@@ -31,13 +31,13 @@ class RaftSource(Source):
         *,
         is_led: bool = False,
     ) -> None:
-        """Take a snapshot of the store, and apply its Raft log.
+        """Take a snapshot of the store, and apply the store's Raft log to the snapshot.
 
-        Set `is_led` if the caller must control how far the log is applied, as it does when it
-        compares the replicas of several stores. The caller then applies the log inside `with
-        self.replaying()`, and calls `finish_opening` afterwards.
+        With `is_led=True`, the log is left unapplied, so that the caller can first compare the logs
+        of several stores. The caller must then apply the log inside `with self.replaying()`, and
+        call `finish_opening`.
 
-        In addition to the errors of the base class, raise SourceError if the Raft log is missing,
+        Besides the errors that the base class raises, raise SourceError if the Raft log is missing,
         and CorruptionError if the log is corrupt or belongs to another store.
         """
         self._raft = RaftReplayer(options, is_led=is_led, is_cancelled=is_cancelled)
@@ -47,11 +47,10 @@ class RaftSource(Source):
 
     @contextmanager
     def replaying(self) -> Iterator[RaftReplayer | None]:
-        """Provide, for a `with` block, the object with which the caller applies the store's Raft
-        log.
+        """Return a context manager that yields the RaftReplayer for applying the store's Raft log.
 
-        Use this only if the store was opened with `is_led=True`, which leaves the log unapplied. If
-        there is no Raft log, replay only the WAL and yield None.
+        Use it only on a store opened with `is_led=True`, whose log is not applied automatically. If
+        the store has no Raft log, the context manager replays RocksDB's WAL and yields None.
         """
         with self._view.replaying() as folder:
             if self._raft.place is None:
@@ -83,7 +82,10 @@ class RaftSource(Source):
         return self
 
     def _refuse_missing_log(self) -> None:
-        """Raise SourceError if the KV store shows that it had a Raft log, which is now missing."""
+        """Raise SourceError if a store whose Raft log was not found must have had one.
+
+        A store must have had a Raft log if its KV RocksDB records any applied Raft entry.
+        """
         if RAFT in self.families and was_applied(self.raft_records(APPLY_START, APPLY_END)):
             raise SourceError(
                 f"{self.path}: the store's Raft log (raft-engine/ or raft/ in "

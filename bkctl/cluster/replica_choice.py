@@ -122,7 +122,11 @@ def choose(
 def _reject_possibly_merged(
     found: dict[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> None:
-    """Mark as unreadable each Region that may already have been merged into another Region."""
+    """Refuse to back up Regions with a pending merge that may have completed on another store.
+
+    `found` has the selected replica of each Region, and `regions` has all replicas, both by Region
+    ID. A Region is refused by setting `unfit` in its entry in `found`.
+    """
     has_changed = True
     while has_changed:
         has_changed = False
@@ -215,9 +219,11 @@ def _choose(
 
 
 def _is_log_available(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int) -> bool:
-    """Return whether a voter's Raft log is available, so that the voter counts toward the quorum.
+    """Return whether a store's replica counts toward its Region's Raft quorum.
 
-    A peer that its store has not created yet also counts.
+    A replica does not count if its Raft log has an error, or if the voter was removed from the
+    store. A tombstone left by an earlier peer on the same store does count, because the current
+    voter has merely not been created yet. `config` is the newest record of the Region on any store.
     """
     if replica_status.trouble:
         return False
@@ -231,9 +237,10 @@ def _is_log_available(replica_status: ReplicaStatus, config: ReplicaStatus, stor
 
 
 def _without_voters(choice: Choice, replicas: Sequence[ReplicaCandidate]) -> Choice:
-    """Select the readable replica with the newest Raft log, for a Region with no available voter.
+    """Select a fallback replica, such as a learner, for a Region whose voters are all unavailable.
 
-    The replica's uncommitted entries are not treated as committed.
+    Return `choice` updated with the readable replica that has the newest Raft log, or unchanged if
+    no replica is readable. The fallback's uncommitted entries are not treated as committed.
     """
     readable = [
         each

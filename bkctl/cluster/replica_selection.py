@@ -27,8 +27,9 @@ class Candidate(Protocol):
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the store's Raft log, and return the new status of each replica.
 
-        `decided` lists the Regions whose logs count as committed up to their last entry. It maps
-        each Region ID to the conf_ver for which that was established.
+        `decided` names the Regions whose logs are applied to the end, even past the commit index.
+        It maps each Region ID to the Region's conf_ver when its replicas were compared. A later
+        membership change ends this special treatment.
         """
 
     def finish(self) -> None:
@@ -51,12 +52,12 @@ class Election:
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),
     ) -> None:
-        """Prepare to select, for each Region, the replica to back up among the stores in
-        `replayers`.
+        """Prepare to select which store's replica of each Region is backed up.
 
-        With `allow_minority`, the newest available Raft log is used even without a quorum. `each`
-        works like `map`: it calls a function with each store's list index, possibly in parallel,
-        and returns the results in order.
+        - `replayers`: the stores to select from.
+        - `allow_minority`: whether to use the newest available Raft log even without a quorum.
+        - `each`: a replacement for `map`, which lets the caller query the stores in parallel. It is
+          passed a function and indexes into `replayers`, and returns the results in order.
         """
         self._replayers, self._allow_minority, self._each = replayers, allow_minority, each
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
@@ -90,9 +91,11 @@ class Election:
         return self._replayers[number].apply(decided)
 
     def _decide(self, choices: dict[int, Choice]) -> bool:
-        """Record which replicas may apply their Raft logs to the end.
+        """Note which replicas may apply their whole Raft log, including uncommitted entries.
 
-        Return whether this adds to the earlier decisions, so that the logs must be applied again.
+        `choices` has the result of comparing each Region's replicas. Return True if any replica
+        gained this permission, or had it renewed after a membership change. The caller must then
+        apply the logs again.
         """
         has_advanced = False
         for choice in choices.values():

@@ -110,9 +110,9 @@ class Stores:
 
     @property
     def is_final(self) -> bool:
-        """Whether the data can no longer change.
+        """Whether the stores hold the cluster's final data, so that no further write can appear.
 
-        This is the case if all stores are stopped and a replica was selected for each Region.
+        That is so if all stores are stopped and a replica was selected for each Region.
         """
         return self.choices is not None and not any(source.is_live for source in self.sources)
 
@@ -159,11 +159,11 @@ class LocalStores(Stores):
         - `chooses`: whether to select the replica to back up for each Region even if there is only
           one store. With several stores, replicas are always selected.
         - `allow_minority`: whether to use the newest available Raft log even without a quorum.
-        - `elect`: a function that hands the store to a selection that runs elsewhere. If it is
-          passed, the attribute `choices` stays None.
+        - `elect`: a callback that takes over replica selection, in order to compare the store with
+          stores that this object did not open. If it is passed, the attribute `choices` stays None.
 
-        Raise UsageError for stores that do not belong together, SourceError for a store that cannot
-        be read, and CorruptionError for a corrupt one.
+        Raise UsageError for duplicate stores or stores of different clusters, SourceError for a
+        store that cannot be read, and CorruptionError for a corrupt one.
         """
         super().__init__((), None, allow_minority=allow_minority)
         self._elect = elect

@@ -26,9 +26,10 @@ _STATES = {
 
 
 class Mismatch(Struct, frozen=True):
-    """A planned backup range that must not be read, because the store's Region record disagrees.
+    """A key range that must not be backed up, because the Region map and the store disagree on it.
 
-    `kind` is the error category, one of `bkctl.errors.KINDS`.
+    For example, the store's record of the Region has a different epoch than the map. `kind` is the
+    error category, one of `bkctl.errors.KINDS`.
     """
 
     backup_range: BackupRange
@@ -69,9 +70,10 @@ def find_mismatches(
 def find_contradiction(
     expected: Region, value: bytes, store_id: int | None
 ) -> tuple[str, str] | None:
-    """Compare a Region from the Region map with the store's record of it, `value`.
+    """Check that a store's own record of a Region agrees with the Region map.
 
-    Return the error kind and message if the Region must not be read from this store, else None.
+    `expected` is the Region in the map, and `value` is the store's serialized RegionLocalState.
+    Return None if the Region can be read from this store. Otherwise, return (error kind, message).
     """
     try:
         state, own = parse_region_record(expected.id, value)

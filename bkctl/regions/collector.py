@@ -9,12 +9,12 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def collector_paused() -> Iterator[None]:
-    """Disable cyclic garbage collection in the block, and exempt existing objects from it
-    afterwards.
+    """Pause Python's cyclic garbage collector for the duration of a `with` statement.
 
-    Use it for blocks that create many objects without reference cycles: a full collection scans all
-    objects, and runs again each time their number grows by a quarter.
+    This speeds up code that creates very many objects without reference cycles. Afterwards, all
+    existing objects are excluded from future collections (`gc.freeze`).
     """
+    # A full collection scans all objects, and runs again each time their number grows by a quarter.
     if not gc.isenabled():
         yield
         return

@@ -58,10 +58,10 @@ class JsonStream:
         self._scan = json.JSONDecoder(parse_constant=self._reject_constant).raw_decode
 
     def skip_to(self, beginning: re.Pattern[str]) -> None:
-        """Skip any lines that precede the JSON document, whose start matches the pattern
-        `beginning`.
+        """Skip leading text, such as a tool's log lines, to reach the JSON document.
 
-        The matched text is skipped too. If no line starts with a match, nothing is skipped.
+        Find the first line that starts with a match of `beginning`, and continue right after the
+        match. If none of the first few lines matches, skip nothing.
         """
         self.peek()
         at = self._at
@@ -129,13 +129,15 @@ class JsonStream:
         read_some: Callable[[str], list[_Element] | None],
         read_one: Callable[[object, int], _Element],
     ) -> list[_Element]:
-        """Parse the next JSON value as a list, and return its elements converted by the callbacks.
+        """Parse the JSON list that comes next, and return its elements converted by the callbacks.
 
-        For speed, elements are converted in batches where possible.
+        For speed, several elements are converted at once where possible:
 
-        - `some`: a pattern whose first group matches what is probably a batch of complete elements.
-        - `read_some`: converts the text of a batch, a JSON list, or returns None to decline.
-        - `read_one`: the fallback, which converts one parsed element and is also passed its index.
+        - `some`: a regular expression that finds such a run of elements, as its group 1. It may
+          guess wrong about where an element ends.
+        - `read_some(text)`: converts the run, passed as the text of a JSON list. If it returns
+          None, the elements are converted one at a time.
+        - `read_one(element, index)`: converts a single parsed element.
         """
         found: list[_Element] = []
         self._take("[", "Expecting value")
@@ -159,11 +161,10 @@ class JsonStream:
                 return found
 
     def end(self, beginning: re.Pattern[str]) -> None:
-        """Check that the JSON document has ended, and raise RegionMapError for unexpected trailing
-        text.
+        """Raise RegionMapError if unexpected text follows the JSON document.
 
-        Text on later lines is allowed, unless it looks like more JSON. `beginning` matches the
-        start of a JSON document.
+        Text on later lines, such as a tool's log output, is allowed unless it looks like more JSON.
+        `beginning` is the pattern that recognizes the start of a second document.
         """
         before = self._buffer[: self._at]
         if not self.peek():
@@ -228,8 +229,8 @@ class JsonStream:
     def _reject_constant(self, name: str) -> object:
         raise self._error(f"{name} is not a valid JSON number")
 
-    def _error(self, what: str) -> RegionMapError:
-        return RegionMapError(f"{self._source}: {what}; {self._advice}")
+    def _error(self, json_problem: str) -> RegionMapError:
+        return RegionMapError(f"{self._source}: {json_problem}; {self._advice}")
 
 
 def _decoded(pieces: Iterable[bytes]) -> Iterator[str]:

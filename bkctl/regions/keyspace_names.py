@@ -52,5 +52,7 @@ def fetch_keyspace_id(urls: str, name: str, tls: Tls | None = None) -> int:
 
     try:
         return ask_pd(urls, _PATH + name, read, tls)
-    except UsageError as e:
-        raise UsageError(f"--keyspace {name}: {e}, or specify the keyspace by its ID") from None
+    except UsageError as pd_error:
+        raise UsageError(
+            f"--keyspace {name}: {pd_error}, or specify the keyspace by its ID"
+        ) from None

@@ -247,13 +247,15 @@ class RegionReader:
         try:
             return next(self._regions([msgspec.convert(_with_numbers(value), _Entry)]))
         except msgspec.ValidationError as e:
-            problem = _explain_validation_error(str(e), value)
+            field_problem = _explain_validation_error(str(e), value)
         except ValueError as e:
-            problem = str(e)
+            field_problem = str(e)
         region_id = value.get("id") if isinstance(value, dict) else None
-        is_known = isinstance(region_id, int) and not problem.startswith("id:")
-        where = f"region {_describe_value(region_id)}" if is_known else f"region at index {index}"
-        raise RegionMapError(f"{self._source}: {where}: {problem}; {_ADVICE}")
+        is_known = isinstance(region_id, int) and not field_problem.startswith("id:")
+        region_label = (
+            f"region {_describe_value(region_id)}" if is_known else f"region at index {index}"
+        )
+        raise RegionMapError(f"{self._source}: {region_label}: {field_problem}; {_ADVICE}")
 
     def _regions(self, entries: list[_Entry]) -> Iterator[Region]:
         """Yield a Region for each entry; raise ValueError, naming the field,

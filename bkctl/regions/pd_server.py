@@ -70,7 +70,7 @@ def _ask_in_turn(
             "http://10.0.0.1:2379"
         )
     end = time.monotonic() + DEADLINE_SECONDS
-    problems = []
+    errors_per_pd_server = []
     for number, endpoint in enumerate(endpoints):
         if "://" not in endpoint:
             endpoint = f"{'https' if tls else 'http'}://{endpoint}"
@@ -80,8 +80,8 @@ def _ask_in_turn(
                 raise ValueError("the address is not a URL like http://10.0.0.1:2379")
             return read(_fetch_within(share, _Request(endpoint + path, tls, content)))
         except ValueError as e:
-            problems.append(f"{endpoint}: {e}")
-    raise UsageError(f"{'; '.join(problems)}; check --pd")
+            errors_per_pd_server.append(f"{endpoint}: {e}")
+    raise UsageError(f"{'; '.join(errors_per_pd_server)}; check --pd")
 
 
 class _Request(Struct, frozen=True):
@@ -170,11 +170,13 @@ def _describe_connection_error(error: Exception) -> str:
 
 
 def _diagnose_tls(query: _Request, seconds: float, is_disconnected: bool) -> str | None:
-    """Return the TLS problem that made a server drop the connection, or None if there is none.
+    """Find out whether a TLS problem made an HTTPS server drop the connection.
 
-    While a request is in flight, the disconnect can arrive before the server's alert about the
-    client certificate. The handshake is therefore repeated without a request.
+    Return a description of the problem, such as a rejected client certificate, or None if none is
+    found. This connects to the server again, for at most `seconds`.
     """
+    # While a request is in flight, the disconnect can arrive before the server's alert about the
+    # client certificate. The handshake is therefore repeated without a request.
     if not is_disconnected or seconds <= 0:
         return None
     at = urlsplit(query.url)

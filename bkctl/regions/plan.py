@@ -86,14 +86,14 @@ class Plan(Struct, frozen=True):
 
 
 class RegionWalker:
-    """An iterator over the Regions in a key range that this store backs up, in key order.
+    """Steps in key order through the Regions that the store `store_id` should back up.
 
-    The store backs up the Regions that it leads. It also backs up a Region with an unknown leader,
-    unless the Region's peer list shows that the store has no data for it. If `store_id` is None,
-    all Regions are included.
+    A store backs up the Regions whose leader it holds. If a Region's leader is unknown, the store
+    backs it up too, unless the peer list shows that the store has none of its data. If `store_id`
+    is None, all Regions are included.
 
-    `start_key` and `end_key` are raw user keys, and an empty key means unbounded. An empty range
-    raises UsageError.
+    Only the raw user keys `[start_key, end_key)` are covered; an empty key means unbounded. Raise
+    UsageError if that range is empty.
     """
 
     def __init__(
@@ -145,7 +145,9 @@ class RegionWalker:
         return ranges
 
     def _clip(self, region: Region) -> BackupRange:
-        """Return the intersection of a Region with the remaining key range."""
+        """Return the part of a Region that lies in the requested key range and was not yet
+        returned.
+        """
         # The previous Region's end key is already checked, and is usually this Region's start key.
         _check_keys(region, self._is_raw, self._checked_end)
         self._checked_end = region.end_key

@@ -50,7 +50,7 @@ class DroppedRegion(Struct, frozen=True):
 
     @property
     def skipped(self) -> Skipped:
-        """The Region's ID and the reason for dropping it, without its key range."""
+        """This dropped Region as a `Skipped` record, which has only its ID and the reason."""
         return Skipped(self.region.id, self.reason)
 
 
@@ -228,12 +228,10 @@ def _outdated(region: Region, newest: Region) -> str:
 
 
 class _PositionSet:
-    """A set of non-negative integers that quickly finds the largest member below a given number.
+    """A set of non-negative integers that quickly finds the largest member below a given number."""
 
-    It is a bitmap in blocks, plus one bit per non-empty block. Inserting into a sorted list would
-    cost O(n) each time.
-    """
-
+    # The set is a bitmap in blocks, plus one bit per non-empty block. Inserting into a sorted list
+    # would cost O(n) each time.
     __slots__ = ("_blocks", "_used")
 
     _SHIFT = 10

@@ -115,15 +115,14 @@ def _results_from_splits_and_merges(
     old: Mapping[int, Region],
     tombstones: Sequence[Region],
 ) -> bool:
-    """Return whether splits and merges alone explain how a store's Region differs from the Region
-    map.
+    """Return whether a store's newer record of a Region can safely replace Region map entries.
 
-    If so, the store's record can replace the map's entries. All Regions involved must have been led
-    by this store.
+    It can if, since the map was made, the Regions were only split or merged, and the map lists this
+    store as the leader of all of them.
 
     - `record`: the Region as the store records it.
-    - `mapped`: the Regions of the map that overlap it.
-    - `old`: by ID, the map's outdated Regions that this store leads.
+    - `mapped`: the Regions in the map that overlap `record`.
+    - `old`: by ID, the outdated Regions in the map whose leader is on this store.
     - `tombstones`: the Regions whose replicas the store has removed.
     """
     if not mapped or any(each.id not in old for each in mapped):
@@ -168,10 +167,11 @@ def _is_covered(region: Region, by: Sequence[Region]) -> bool:
 def _drop_partial_replacements(
     old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]
 ) -> None:
-    """Discard each replacement of an outdated Region that does not cover all of that Region's keys.
+    """Cancel the Region map updates that would leave some keys without a Region.
 
-    `old` holds the outdated Regions and `usable` the store's Regions that replace them. Both are
-    modified in place.
+    `old` has the map's outdated Regions, and `usable` has the store's newer Regions that are to
+    replace them. If the newer Regions cover only part of an outdated Region, remove that Region
+    from `old` and its replacements from `usable`.
     """
     has_shrunk = True
     while has_shrunk:

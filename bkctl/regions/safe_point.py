@@ -24,8 +24,8 @@ def fetch_gc_safe_point(urls: str, tls: Tls | None = None) -> int:
     """
     try:
         return ask_pd(urls, _PATH, _point, tls)
-    except UsageError as e:
-        raise UsageError(f"{e}, or specify the GC safe point with --gc-safe-point") from None
+    except UsageError as pd_error:
+        raise UsageError(f"{pd_error}, or specify the GC safe point with --gc-safe-point") from None
 
 
 def _point(document: object) -> int:

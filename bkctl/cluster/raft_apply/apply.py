@@ -40,14 +40,14 @@ _Merge = raft_cmdpb_pb2.CommitMergeRequest
 class ApplyProgress(Struct):
     """The progress of applying one Region's Raft log to the KV store.
 
-    - `log_position`: the applied, commit and last Raft index before the replay, or None if
-      there was no log to apply.
+    - `log_position`: the applied, commit and last Raft index before bkctl applied anything, or
+      None if there was no log to apply.
     - `entries`, `size`: the number and the total bytes of the entries applied so far.
-    - `trouble`: the error that stopped the replay, if any.
-    - `agreed`: if this Region is merged into another, the last Raft index that was applied from
-      the copies of its entries in the merge command.
-    - `through`: the timestamp up to which the replica has all writes, even without its
-      unapplied entries. It is 0 if unknown, and None if those entries contain no writes.
+    - `trouble`: the error that stopped the log from being applied further, if any.
+    - `agreed`: used if this Region is merged into another. The CommitMerge command carries copies
+      of this Region's last entries, and `agreed` is the index of the last copy that was applied.
+    - `through`: a timestamp such that the entries left unapplied write only later versions. It is
+      0 if unknown, and None if those entries contain no writes.
     """
 
     replica: Replica
@@ -68,7 +68,7 @@ class ApplyProgress(Struct):
 
     @property
     def above(self) -> int:
-        """The number of Raft log entries that were not applied."""
+        """The number of entries at the end of the Region's Raft log that are still unapplied."""
         where = self.log_position
         return 0 if where is None else max(0, where.last_index - self.replica.applied)
 
@@ -81,7 +81,10 @@ _Steps = Generator[Any, None, None]
 
 
 class _AbsentError(CorruptionError):
-    """A merge's source Region is missing, although a split that is applied later may create it."""
+    """Raised if a Region merge cannot be applied because the store lacks the source Region.
+
+    This may be temporary: a split in another Region's Raft log may still create the source Region.
+    """
 
 
 class Applier:
@@ -97,13 +100,13 @@ class Applier:
     ) -> None:
         """Prepare to apply the Raft log `log` to the KV store `kv`.
 
-        `replicas` are the store's replicas, and `find_sst` locates the SST files that commands
-        ingest.
+        - `replicas`: the store's Region replicas.
+        - `passes`: one function for each round of applying. A round visits every Region, and its
+          function returns the Raft index at which to stop for a given replica.
+        - `find_sst`: a function that finds the file named by an IngestSst command.
 
-        The logs of all Regions are applied once per element of `passes`. Each element is a function
-        that returns the Raft index up to which a replica's log is applied in that round. Apply
-        committed entries in an earlier round than the rest, because a committed merge can
-        invalidate uncommitted entries.
+        Use one round for committed entries and a later round for uncommitted ones, because a
+        committed Region merge can invalidate uncommitted entries.
         """
         self._log, self._replicas = log, replicas
         self._apply_limit, *self._later_passes = passes
@@ -196,11 +199,11 @@ class Applier:
         return self._continue_apply(progress)
 
     def _continue_apply(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
-        """Apply a Region's Raft log entries up to the index limit that is currently in effect.
+        """Apply more of one Region's Raft log, and store any CorruptionError in `progress.trouble`.
 
-        If the CommitMerge request `merge` is passed, the Region is about to be merged into another,
-        and its log is applied up to the merge's commit index instead. An error is recorded in
-        `progress`, not raised.
+        Normally, stop at the Raft index that the current round allows (see `passes` in `__init__`).
+        If the Region is the source of a merge, pass the CommitMerge request as `merge` to stop at
+        that request's commit index instead.
         """
         if progress.trouble is not None or progress.log_position is None:
             return
@@ -219,10 +222,9 @@ class Applier:
     def _apply_up_to(
         self, progress: ApplyProgress, log_position: LogPosition, limit: int | None
     ) -> _Steps:
-        """Apply a Region's Raft log entries up to index `limit`.
+        """Apply a Region's Raft log entries up to and including the index `limit`.
 
-        If `limit` is None, the index comes from the limit function that is currently in effect (one
-        of the constructor's `passes`), and is computed again whenever the Region changes.
+        If `limit` is None, go as far as the current round allows (see `passes` in `__init__`).
         """
         replica = progress.replica
         end = self._apply_limit(replica, log_position) if limit is None else limit
@@ -295,7 +297,10 @@ class Applier:
             )
 
     def _merge(self, progress: ApplyProgress, merge: _Merge, entry: eraftpb_pb2.Entry) -> _Steps:
-        """Apply a CommitMerge entry after bringing its source Region up to the required index."""
+        """Apply a Raft entry that merges another Region into this one (CommitMerge).
+
+        The other Region's own Raft log is first applied up to the point of the merge.
+        """
         replica, source_id = progress.replica, merge.source.id
         if source_id in self._in_progress:
             raise _entry_error(
@@ -334,10 +339,10 @@ class Applier:
     def _catch_up(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> _Steps:
-        """Bring the source Region of a merge up to date, by applying its Raft log up to the merge.
+        """Apply the remaining Raft entries of a Region that is about to be merged into another.
 
-        The merge command carries copies of the source's last entries. These copies take precedence
-        over uncommitted entries in the source's own log.
+        The CommitMerge request `merge` carries copies of this Region's last entries. Where the
+        Region's own log has an uncommitted entry at the same index, the copy is applied instead.
         """
         replica, carried = progress.replica, merge.entries
         if carried:
@@ -368,9 +373,10 @@ class Applier:
     def _check_agreed(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> None:
-        """Check that the Raft entries applied to a merge source match those in the merge command.
+        """Raise CorruptionError if a Region applied an uncommitted entry that a merge contradicts.
 
-        Raise CorruptionError if an entry has a different term.
+        The Region is the source of the CommitMerge request `merge`, which carries copies of the
+        Region's last entries. An applied entry must have the same Raft term as its copy.
         """
         replica = progress.replica
         known = max(log_position.commit, log_position.applied, progress.agreed)
@@ -407,7 +413,7 @@ _WITHOUT_EFFECT = frozenset(
 )
 
 
-def _entry_error(replica: Replica, entry: eraftpb_pb2.Entry, what: str) -> CorruptionError:
+def _entry_error(replica: Replica, entry: eraftpb_pb2.Entry, reason: str) -> CorruptionError:
     return CorruptionError(
-        f"[region {replica.region.id}] Raft log entry {entry.index} cannot be applied: {what}"
+        f"[region {replica.region.id}] Raft log entry {entry.index} cannot be applied: {reason}"
     )

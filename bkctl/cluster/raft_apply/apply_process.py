@@ -86,10 +86,10 @@ class ReadLog(Struct, frozen=True):
 class ApplyLog(Struct, frozen=True):
     """A request to the Raft log subprocess to apply log entries to the store snapshot.
 
-    `mode` determines how far each Region's log is applied. The exception is the Regions in
-    `decided`, for which this store's replica was selected. Their logs are applied to the end.
-    `decided` maps each Region ID to its conf_ver at the time of selection. Once a log entry
-    increases conf_ver, the selection expires and `mode` applies to that Region too.
+    - `mode`: how far to apply each Region's log by default.
+    - `decided`: the Regions whose logs are applied to the end, because this store's replica was
+      selected for the backup. It maps each Region ID to the Region's conf_ver at that selection.
+      If a log entry raises conf_ver further, the voters may have changed, and `mode` applies again.
     """
 
     mode: RaftLogMode
@@ -246,11 +246,11 @@ class _OpenLog:
 
 
 def _with_decided_regions(usual: ApplyLimit, decided: Mapping[int, int]) -> ApplyLimit:
-    """Return a function that computes the Raft index up to which a replica's log is applied.
+    """Wrap `usual`, a function that returns the Raft index up to which to apply a replica's log.
 
-    `decided` lists the Regions whose logs count as committed up to their last entry, and maps each
-    Region ID to the conf_ver for which that holds. For these Regions the function returns the last
-    index. For all others, and after a membership change, it calls the default function `usual`.
+    The wrapper returns the log's last index for the Regions in `decided`, and calls `usual` for all
+    others. `decided` maps a Region ID to a conf_ver. Once the Region's conf_ver exceeds that value,
+    the Region is treated like all others.
     """
 
     def apply_limit(replica: Replica, log_position: LogPosition) -> int:

@@ -94,9 +94,9 @@ def _term_at(
     return log.term_of(region_id, index)
 
 
-def _inconsistency_error(region_id: int, what: str) -> CorruptionError:
+def _inconsistency_error(region_id: int, index_mismatch: str) -> CorruptionError:
     return CorruptionError(
-        f"[region {region_id}] {what}, may lose data: the KV store and the Raft log are "
+        f"[region {region_id}] {index_mismatch}, may lose data: the KV store and the Raft log are "
         "inconsistent (TiKV would refuse to start); back up another replica, or read only the KV "
         "store with --raft-log ignore"
     )

@@ -101,9 +101,9 @@ class RaftReplayer(Replayer):
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the Raft log to the store snapshot, and return each replica's status.
 
-        `decided` lists the Regions whose logs count as committed up to their last entry, so that
-        they are applied completely. It maps each Region ID to the conf_ver for which that was
-        established.
+        `decided` names the Regions whose logs are applied to the end, even past the commit index.
+        It maps each Region ID to the Region's conf_ver when its replicas were compared. A later
+        membership change ends this special treatment.
         """
         from bkctl.cluster.raft_apply.apply_process import ApplyLog
 

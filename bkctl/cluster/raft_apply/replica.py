@@ -79,7 +79,10 @@ class Replica(Struct):
 
     @property
     def takes_entries(self) -> bool:
-        """Whether TiKV would apply further entries to this replica."""
+        """Whether TiKV would still apply Raft log entries to this replica.
+
+        It would not if, for example, the replica was removed or is a witness.
+        """
         peer = self.peer
         return self.state in (NORMAL, MERGING) and peer is not None and not peer.is_witness
 

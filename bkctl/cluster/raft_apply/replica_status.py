@@ -76,7 +76,7 @@ class ReplicaStatus(Struct, frozen=True):
 
     @property
     def above(self) -> int:
-        """The number of Raft log entries that were not applied."""
+        """The number of entries at the end of the replica's Raft log that bkctl left unapplied."""
         return max(0, self.last_index - self.applied_to)
 
     @property

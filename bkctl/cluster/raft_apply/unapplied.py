@@ -35,10 +35,11 @@ _HARMLESS = frozenset(
 
 
 def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int | None:
-    """Return the timestamp up to which a replica has all writes, despite unapplied Raft entries.
+    """Return the latest timestamp that a Region's unapplied Raft entries cannot affect.
 
-    The unapplied entries are those from index `first` to `last`. Return None if they contain no
-    writes at all, and 0 if the timestamp cannot be determined.
+    The unapplied entries have the indexes `first` to `last`. For example, if their oldest write has
+    timestamp 100, the result is 99. Return None if they contain no writes, and 0 if the timestamp
+    cannot be determined.
     """
     if last - first >= _MAX_ENTRIES:
         return 0

@@ -31,7 +31,10 @@ class Writer:
     """An executor of Raft write commands on a KV store."""
 
     def __init__(self, kv: KvStore, find_sst: FindSst) -> None:
-        """Prepare to write to the KV store `kv`; `find_sst` locates the SST files to ingest."""
+        """Prepare to apply Raft write commands to the KV store `kv`.
+
+        `find_sst` is a function that finds the file named by an IngestSst command.
+        """
         self._kv, self._find_sst = kv, find_sst
 
     def execute(self, replica: Replica, requests: Iterable[raft_cmdpb_pb2.Request]) -> None:

@@ -35,10 +35,11 @@ class Replay:
     """
 
     def __init__(self, keep_from: Mapping[int, int], *, keeps_compacted: bool = True) -> None:
-        """Start with an empty index of the Raft log.
+        """Create an empty index of where each Region's Raft entries are in the log files.
 
-        `keep_from` maps a Region ID to the first Raft index whose entry is needed. With
-        `keeps_compacted`, needed entries stay in the index even if a later log batch compacts them.
+        `keep_from` maps a Region ID to the first Raft index that the caller will read. If
+        `keeps_compacted` is set, the entries from there on stay readable even if the log records
+        that TiKV has since compacted (discarded) them.
         """
         self._keep_from, self._keeps_compacted = keep_from, keeps_compacted
         self._rewritten: _Tables = {}

@@ -82,19 +82,19 @@ class RaftEngineLog(RaftLog):
 
     def _entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
         for start, stop, place in self._tables[region_id].runs(low, high):
-            block, where = self._blocks.block(place), self._blocks.where(place)
+            block, batch_location = self._blocks.block(place), self._blocks.where(place)
             for index in range(start, stop):
                 try:
                     data = block.entry(region_id, index)
                 except CorruptionError as e:
                     raise CorruptionError(
-                        f"{where} is invalid: {e}; the Raft log is corrupt"
+                        f"{batch_location} is invalid: {e}; the Raft log is corrupt"
                     ) from None
                 if data is None:
                     raise CorruptionError(
-                        f"{where}: Raft log entry {index} of Region {region_id} is missing"
+                        f"{batch_location}: Raft log entry {index} of Region {region_id} is missing"
                     )
-                yield parse_entry(data, region_id, index, where)
+                yield parse_entry(data, region_id, index, batch_location)
 
 
 class PinnedRaftEngine:

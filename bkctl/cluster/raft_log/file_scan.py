@@ -176,10 +176,11 @@ class Walk:
         return next_pos if next_pos <= self._file.size and self._is_zero(pos, next_pos) else None
 
     def _is_end(self, pos: int, error: CorruptionError) -> bool:
-        """Decide whether the unreadable log batch at `pos` marks the end of the Raft log.
+        """Handle a log batch at the file offset `pos` that failed to parse with `error`.
 
-        Return False if a running store has since finished writing the batch. Raise CorruptionError
-        if the batch is corrupt.
+        Return True if the Raft log ends there, for example because a crash interrupted the write.
+        Return False if the batch is valid now, because a running store has finished writing it.
+        Otherwise, raise CorruptionError.
         """
         if not self._is_newest or (
             isinstance(error, _MalformedBatchError) and not self._point_in_time
@@ -212,14 +213,15 @@ class Walk:
         return True
 
     def _corruption_error(
-        self, pos: int, error: CorruptionError, follower: int | None = None
+        self, pos: int, error: CorruptionError, next_batch_offset: int | None = None
     ) -> CorruptionError:
-        what = f"{self._file.path}: the Raft log is corrupt at offset {pos}: {error}"
-        if follower is None:
-            return CorruptionError(what)
+        corruption_message = f"{self._file.path}: the Raft log is corrupt at offset {pos}: {error}"
+        if next_batch_offset is None:
+            return CorruptionError(corruption_message)
         return CorruptionError(
-            f"{what}, and valid log batches follow (at {follower}); use --recovery point-in-time "
-            "to keep only the data before the corruption, as TiKV would"
+            f"{corruption_message}, and valid log batches follow (at {next_batch_offset}); "
+            "use --recovery point-in-time to keep only the data before the corruption, "
+            "as TiKV would"
         )
 
 

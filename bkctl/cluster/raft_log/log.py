@@ -97,10 +97,12 @@ class RaftLog(ABC):
             return iter(())
         held = self._held(region_id)
         if low not in held or high - 1 not in held:
-            what = f"{held.start} to {held[-1]}" if held else "no entries of this Region"
+            available_entries = (
+                f"{held.start} to {held[-1]}" if held else "no entries of this Region"
+            )
             raise CorruptionError(
                 f"{self.path}: Region {region_id}: entries {low} to {high - 1} are needed, but "
-                f"the Raft log holds {what}"
+                f"the Raft log holds {available_entries}"
             )
         return self._entries(region_id, low, high)
 

@@ -108,10 +108,10 @@ class RegionTable:
         self._drop_unneeded()
 
     def compact(self, index: int, *, all_of_them: bool = False) -> None:
-        """Apply a Raft log compaction by dropping the Region's entries below Raft index `index`.
+        """Forget the Region's Raft entries below `index`, because TiKV compacted its log to there.
 
-        Entries that the caller declared as needed (the constructor's `keep`) survive the
-        compaction, unless `all_of_them` is set.
+        If this object was created with `keep` and `keeps_compacted`, the entries from Raft index
+        `keep` on are retained. Set `all_of_them` to forget those as well.
         """
         if self.first == self.end:
             return
@@ -178,10 +178,12 @@ class RegionTable:
             low, run = run_end, run + 1
 
     def _make_room(self, first: int, hole_ok: bool) -> None:
-        """Prepare to append Raft entries from index `first` on, by dropping conflicting entries.
+        """Forget the Raft entries that conflict with new entries starting at the Raft index
+        `first`.
 
-        These are the entries that will be replaced, or all entries if the new ones would leave a
-        gap.
+        Normally, those are the entries from `first` on. If the new entries would leave a gap after
+        the existing ones, forget all existing entries. Such a gap raises HoleError unless `hole_ok`
+        is set or the existing entries were already compacted.
         """
         if first == self.end != self.first:
             return
@@ -211,7 +213,7 @@ class RegionTable:
             self._drop(min(keep, self.starts[-1]))
 
     def _drop(self, index: int) -> None:
-        """Drop the entries below `index`."""
+        """Forget the Region's Raft entries whose Raft index is less than `index`."""
         if index <= self.first:
             return
         if index >= self.end:

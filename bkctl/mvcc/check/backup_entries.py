@@ -64,8 +64,9 @@ class References:
         self._digest.update(b"".join(default_keys))
 
     def agree(self, other: References) -> bool:
-        """Return whether this object and `other` received the same default CF keys in the same
-        order.
+        """Return whether both objects were given the same default CF keys, in the same order.
+
+        If so, a write CF backup file refers to exactly the values in its default CF backup file.
         """
         return (self.count, self._digest.digest()) == (other.count, other._digest.digest())
 

@@ -9,7 +9,10 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
 
 class EntryBounds(Struct, frozen=True):
-    """The range of raw user keys, and the range of TSOs, that a file's records must be in."""
+    """The key range and the time range that all records of one backup file must lie in.
+
+    The keys are raw user keys, and the timestamps are TSOs.
+    """
 
     raw_start_key: bytes
     raw_end_key: bytes

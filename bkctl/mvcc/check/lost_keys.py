@@ -32,22 +32,30 @@ def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Int
 
 
 def _raw_lower_bound(encoded: bytes) -> bytes:
-    """Convert a prefix of a memcomparable key to an inclusive lower bound on raw user keys."""
+    """Decode the start of a memcomparable key range to an inclusive start in raw user keys.
+
+    `encoded` may be an incomplete key, so the result may be lower than necessary.
+    """
     full_groups, rest = _groups(encoded)
     # Trailing zeros may be the padding of a shorter key.
     return full_groups + rest.rstrip(b"\0")
 
 
 def _raw_upper_bound(encoded: bytes) -> bytes:
-    """Convert a prefix of a memcomparable key to an exclusive upper bound on raw user keys."""
+    """Decode the end of a memcomparable key range to an exclusive end in raw user keys.
+
+    `encoded` may be an incomplete key, so the result may be higher than necessary.
+    """
     full_groups, rest = _groups(encoded)
     return full_groups + rest + b"\0"
 
 
 def _groups(encoded: bytes) -> tuple[bytes, bytes]:
-    """Strip the marker bytes from a prefix of a memcomparable key.
+    """Decode a possibly incomplete memcomparable key as far as it goes.
 
-    Return the joined bytes of all 8-byte groups before the last, and the bytes of the last group.
+    The encoding stores a key in groups of 8 bytes, each followed by a marker byte. Return two byte
+    strings without markers: the groups that are marked as full, and the group after them, which may
+    be padded or cut short.
     """
     full_groups = b""
     while len(encoded) > _GROUP and encoded[_GROUP] == _MARKER:

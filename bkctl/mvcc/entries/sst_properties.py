@@ -53,8 +53,10 @@ class RangePropertiesCollector:
         return {"tikv.range_index": bytes(self._index)}
 
     def _next_row(self, sizes: I64) -> int:
-        """Return the index in the current batch of the next record to sample for
-        `tikv.range_index`.
+        """Return the position in the batch of the next record to list in `tikv.range_index`.
+
+        A record is listed whenever enough bytes or enough records have passed since the last listed
+        one. `sizes` is the running total of bytes at each record of the batch.
         """
         by_size = int(np.searchsorted(sizes, self._noted_size + _SIZE_STEP))
         return min(by_size, self._noted_records + _RECORDS_STEP - self._records - 1)

@@ -156,9 +156,11 @@ class WriteRecords(Struct):
         return records
 
     def _read_fields(self, rows: I64, pos: I64, ends: I64) -> Mask:
-        """Parse the optional fields of the write records at `rows`.
+        """Parse the optional fields, such as the short value and GC fence, of some write records.
 
-        Return a mask of the records that are truncated.
+        `rows` are the records' positions in this batch. For each record, `pos` and `ends` give the
+        byte offsets at which its optional fields start and end. Return one boolean per record,
+        which is true if the record is truncated.
         """
         is_bad = np.zeros(len(rows), np.bool_)
         active = np.flatnonzero(pos < ends)
@@ -202,7 +204,9 @@ class WriteRecords(Struct):
         return None
 
     def start_ts(self, index: I64) -> U64:
-        """Return the start_ts of the records at `index`."""
+        """Decode the start_ts of several write records; `index` lists their
+        positions in the batch.
+        """
         raw = gather(self.data, self.varints[index], _MAX_VARINT)
         if _have_nine_byte_varints(raw):
             # Pack the 7-bit groups pairwise into 14, 28 and then 56 bits.

@@ -41,14 +41,14 @@ class RecordSource(Protocol):
     """A scan that returns all key versions in a backup chain, in batches and in key order."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next batch of keys and records, or None at the end."""
+        """Return the next batch of versioned keys and their stored values, or None at the end."""
 
 
 class Form(Struct, frozen=True):
-    """The operations on MVCC records that differ between transactional and RawKV data.
+    """Callbacks that let one comparison handle both transactional and RawKV records.
 
-    `is_put` returns a mask of the records that are puts. `deletion` builds a delete record for a
-    timestamp.
+    - `is_put`: takes a batch of stored records, and returns for each whether it is a put.
+    - `deletion`: takes a timestamp, and returns a stored record that marks a key as deleted.
     """
 
     is_put: Callable[[ByteStrings], Mask]
@@ -102,11 +102,15 @@ class ChangedRecords:
     def _compare(
         self, ours: _Keys, values: ByteStrings, theirs: _Keys, deleted: dict[bytes, bytes]
     ) -> list[tuple[bytes, bytes]]:
-        """Return the records of one key range that differ between the store and the backup chain.
+        """Return the (key, record) pairs that an incremental backup needs for one key range,
+        sorted.
 
-        `ours` and `values` come from the store, and `theirs` from the chain. `deleted` maps each
-        user key that the chain has deleted to the versioned key of that delete. The result is in
-        key order.
+        These are the store's versions that the earlier backups lack, plus a delete for each key
+        that is in the earlier backups but no longer in the store.
+
+        - `ours`, `values`: the versioned keys and the records that are visible in the store.
+        - `theirs`: the versioned keys that the earlier backups would restore.
+        - `deleted`: for each user key that the earlier backups delete, the delete's versioned key.
         """
         rows, others = _unmatched_rows(ours, theirs)
         visible = dict(
@@ -127,7 +131,8 @@ class ChangedRecords:
             if changed[user_key] > key:  # newer versions sort first
                 raise NoBaseError(
                     f"key {user_key.hex().upper()} is older in the store than in the base backup, "
-                    "so an incremental backup cannot record the change"
+                    "so an incremental backup cannot record the change (a restore would prefer "
+                    "the base backup's newer version)"
                 )
         return sorted(found)
 
@@ -152,10 +157,11 @@ class _Keys(Struct):
 
 
 def _unmatched_rows(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
-    """Return the indexes of the keys that are only in `ours`, and of those only in `theirs`.
+    """Narrow down which keys may differ between two sorted lists of keys.
 
-    The result may also include keys that are on both sides. Keys are matched by hash, and all
-    indexes are returned if a hash collision is detected.
+    Return two arrays of indexes, one into `ours` and one into `theirs`. Every key that is in only
+    one list is included. Some keys that are in both may be included too, so the caller must compare
+    the remaining keys exactly.
     """
     count, other_count = len(ours.numbers), len(theirs.numbers)
     if count and other_count:
@@ -170,13 +176,12 @@ def _unmatched_rows(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
 
 
 def _match_hashes(numbers: U64, others: U64) -> I64:
-    """Look up each of the 64-bit key hashes `numbers` in the array of hashes `others`.
+    """Return, for each 64-bit hash in `numbers`, its index in `others`, or -1 if it is not found.
 
-    Return each hash's index in `others`, or -1 if it is absent. Rarely, -1 is also returned for a
-    hash that is present, because the lookup table is indexed by the top bits and collisions
-    overwrite entries. Both arrays are in key order, so an overwritten entry is searched for next to
-    its neighbour's match.
+    The search favours speed: rarely, it returns -1 for a hash that is present.
     """
+    # The table is indexed by a hash's top bits, and collisions overwrite entries. Both arrays are
+    # in key order, so an overwritten entry is searched for next to its neighbour's match.
     bits = len(others).bit_length() + _SPARE_BITS
     shift, table = np.uint64(64 - bits), np.zeros(1 << bits, np.int32)
     table[(others >> shift).view(np.int64)] = np.arange(len(others), dtype=np.int32)
@@ -255,11 +260,12 @@ class _ChainSide:
         return self.fill()
 
     def take(self, bound: bytes) -> tuple[_Keys, dict[bytes, bytes]]:
-        """Remove the buffered keys of the backup chain up to and including `bound`, and return
-        them.
+        """Remove and return the earlier backups' buffered keys, up to and including the key
+        `bound`.
 
-        The first result has the keys that the chain would restore. The second maps each user key
-        that the chain has deleted to the versioned key of that delete.
+        Return a pair. Its first element has the keys that a restore would bring back. Its second is
+        a dict of the deleted keys, from the key without a timestamp to the key with the delete's
+        timestamp.
         """
         visible, self._keys = self._keys.split(bound)
         end = bisect_right(self._deleted, bound)

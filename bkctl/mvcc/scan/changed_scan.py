@@ -77,11 +77,12 @@ class ChangedScanner(EntryScanner):
 
 
 class NewerRecords:
-    """A scan of the records committed after `since`, for an incremental backup.
+    """A fast scan for an incremental backup, which returns what was committed since the last one.
 
-    The scan also computes a digest of the keys that were visible at `since`. If that digest equals
-    the backup chain's digest, no other changes exist, and the chain need not be read. The digests
-    can be compared only at the end of the scan.
+    Commit timestamps do not reveal every change: GC may have removed a delete, for example. So the
+    scan also hashes the keys that the store shows as of the last backup. If the hash equals that of
+    the earlier backups' keys, nothing was missed, and those backups need not be read. Otherwise,
+    `take` raises BaseMismatchError at the end of the scan.
     """
 
     def __init__(
@@ -92,10 +93,12 @@ class NewerRecords:
         past_sum: KeySum,
         present_sum: KeySum,
     ) -> None:
-        """Prepare to scan `store` for records committed after the timestamp `since`.
+        """Prepare to scan `store` for records committed after `since`, the last backup's timestamp.
 
-        The digest `past_sum` receives the keys that were visible at `since`. The digest
-        `present_sum` receives the keys that are visible at the backup timestamp.
+        - `chain_digest`: the digest of the keys that the earlier backups would restore.
+        - `past_sum`: a digest to which the scan adds the store's keys as of `since`. It must end up
+          equal to `chain_digest`.
+        - `present_sum`: a digest to which the scan adds the store's keys as of the new backup.
         """
         self._reads, self._since, self._chain_digest = store.reads(), np.uint64(since), chain_digest
         self._past, self._present = DecidedKeys(), store.picker
@@ -104,8 +107,8 @@ class NewerRecords:
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next batch of changed keys and their write records, or None at the end.
 
-        At the end, raise BaseMismatchError if the store's data at `since` does not match the backup
-        chain.
+        Raise BaseMismatchError instead of returning None if the scan may have missed changes. That
+        is so if the store's data as of the last backup differs from what the earlier backups hold.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -124,10 +127,10 @@ class NewerRecords:
         return None
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
-        """Return the indexes of the records in a batch that are visible and committed after
-        `since`.
+        """Return the indexes of the write records in a batch that belong in the incremental backup.
 
-        Also add the batch's keys to the digests of the past and the present state.
+        Also update two digests: of the keys that were visible at the last backup's timestamp, and
+        of those visible at the new backup's timestamp.
         """
         picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
         is_visible = np.zeros(len(keys), np.bool_)

@@ -47,10 +47,9 @@ class LongValues:
         self._usual_size = 0
 
     def count_in(self, size: int) -> int:
-        """Estimate how many default CF values fit in `size` bytes, based on the last values
-        fetched.
+        """Estimate how many default CF values add up to `size` bytes.
 
-        Return 0 if none have been fetched yet.
+        The estimate uses the size of recently fetched values. It is 0 before the first fetch.
         """
         return size // self._usual_size if self._usual_size else 0
 
@@ -97,7 +96,7 @@ class LongValues:
             del values  # free them before the next values are read
 
     def _is_sparse(self) -> bool:
-        """Return whether only a small share of the scanned values was needed."""
+        """Return whether the default CF scan has mostly read values that nobody requested."""
         return self._seen >= _SAMPLE and self._seen >= _FEW * self._wanted
 
     def _resolved(
@@ -134,9 +133,10 @@ class LongValues:
         return None
 
     def _look_up(self, keys: ByteStrings) -> StoredValues | None:
-        """Fetch the default CF values of the first few `keys` by point lookups instead of scanning.
+        """Fetch default CF values by point lookups instead of by scanning.
 
-        Return None if point lookups are not possible.
+        To limit memory use, the result may cover only the first few of `keys`. Return None if the
+        database cannot do point lookups here; the caller must then scan.
         """
         if not self._can_look_up or self._scan is None:
             return None
@@ -146,9 +146,9 @@ class LongValues:
         return stored
 
     def _take_buffered(self, keys: ByteStrings) -> StoredValues:
-        """Return the values of `keys` from the buffered default CF records.
+        """Return the values of `keys` from the default CF records that were already read ahead.
 
-        The buffered records up to the last of these keys are then discarded.
+        Those records are then discarded, up to and including the last key in `keys`.
         """
         index = _find(keys, self._keys)
         self._wanted += len(index)

@@ -23,13 +23,19 @@ FindEnd = Callable[[bytes, int], End | None]
 
 
 def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
-    """Infer the outcome of a transaction whose primary key has no commit or rollback record.
+    """Work out from its locks whether an unfinished transaction counts as committed.
 
-    This is valid only if the cluster is offline. `home` returns the store that holds a key, and
-    `find_end` looks up a key's commit or rollback record.
+    Use this only if the cluster is offline and the transaction's primary key has no commit or
+    rollback record. Only an async commit can count as committed then.
 
-    Return `(commit_ts,)` if the transaction is committed, `(None,)` if it is rolled back, and None
-    if the store for one of its keys is unavailable.
+    - `home`: a function that returns the store that holds a given key.
+    - `find_end`: a function that looks up the transaction's commit or rollback record at a key.
+
+    The result is one of:
+
+    - `(commit_ts,)`: the transaction is committed.
+    - `(None,)`: the transaction is rolled back.
+    - `None`: the outcome is unknown, because the store of one of its keys is unavailable.
     """
     is_known, lock = _find_lock(primary, start_ts, home)
     if not is_known:

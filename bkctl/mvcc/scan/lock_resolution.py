@@ -55,7 +55,7 @@ class Decider(Protocol):
 
 
 class DecidedLocks:
-    """Provides transaction statuses from a list of locks that were already resolved."""
+    """Tells whether a lock's transaction committed, using earlier results instead of the stores."""
 
     def __init__(self, decided: Iterable[DecidedLock]) -> None:
         self._known = {(each.primary, each.start_ts): each for each in decided}
@@ -74,10 +74,12 @@ class LockDecider:
     def __init__(
         self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
     ) -> None:
-        """Prepare to look up the status of transactions in the stores that `open_stores` returns.
+        """Prepare to look up whether transactions committed or rolled back.
 
-        `home` is a function that returns the store that holds a key. Pass it only for an offline
-        cluster: it enables inferring the outcome of transactions that never finished.
+        - `open_stores`: a function that returns the stores to search.
+        - `home`: a function that returns the store that holds a given key. If it is passed,
+          the outcome of an unfinished transaction is inferred from its locks. That is safe only
+          if the cluster is offline.
         """
         self._open_stores, self._home = open_stores, home
         self._known: dict[tuple[bytes, int], tuple[int | None, bool]] = {}
@@ -149,10 +151,10 @@ class WithDecided:
     """A scan of the write CF that also includes the writes of committed but still locked keys."""
 
     def __init__(self, scan: RecordScan, decided: Iterable[Record]) -> None:
-        """Merge a write CF scan with extra write records, in key order.
+        """Prepare to return the records of the write CF scan `scan` and of `decided`, in key order.
 
-        `decided` are the sorted write records for the keys that are still locked although their
-        transactions have committed.
+        A transaction can commit and still leave locks in place of some write records. `decided`
+        supplies those missing write records, sorted by key.
         """
 
         def stored() -> Iterator[Record]:

@@ -86,7 +86,10 @@ class RawScanner:
         return None
 
     def _choose(self, keys: ByteStrings, values: ByteStrings) -> I64 | None:
-        """Return the indexes of the visible records, or None if all are visible."""
+        """Return the indexes of the RawKV records in a batch that the scan should return.
+
+        Expired records, for example, are left out. None stands for the whole batch.
+        """
         layout = self._layout
         if layout.api_version == API_V2:
             return self._choose_versions(keys, values)

@@ -29,7 +29,7 @@ _LONG_BATCH_BYTES = 16 << 20
 
 
 class Writes(Protocol):
-    """A scan that returns batches of write CF records in key order."""
+    """The interface of a scan that supplies write CF records, in batches and in key order."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next batch of keys and records, or None at the end."""
@@ -104,9 +104,10 @@ class EntryScanner:
         return decided
 
     def count_decided(self, decider: Decider) -> None:
-        """Add to the scan the values of locked keys whose transactions committed by `end_ts`.
+        """Make the scan include writes that are committed but still stored as locks.
 
-        `decider` provides the status of each transaction.
+        `decider` tells whether and when each lock's transaction committed. Only commits up to the
+        scan's `end_ts` are included.
         """
         records = committed_records(self._locks(), self._end_ts, decider)
         writes = self._database.scan("write", self._lower, self._upper)
@@ -158,9 +159,8 @@ class EntryScanner:
         return self._next_batch(size) if size else None
 
     def _count_before(self, data_key: bytes | None) -> int:
-        """Return how many key versions that were read but not yet returned sort before `data_key`.
-
-        If `data_key` is None, count all of them.
+        """Count the buffered key versions that sort before `data_key`, or all of them if it is
+        None.
         """
         count = self._pending_size
         if count and data_key is not None and self._pending[0].keys[0] >= data_key:

@@ -28,16 +28,22 @@ from bkctl.mvcc.format.write import DELETE, PUT
 
 
 class DecidedKeys:
-    """Tracks which MVCC versions are hidden by a newer version of the same key, across batches."""
+    """Finds the MVCC versions that no newer put or delete of the same key has superseded.
+
+    Versions arrive in batches, newest first within each key. A key's versions can span two batches,
+    so call `carry_over` after each batch.
+    """
 
     def __init__(self) -> None:
         self._decided = False
 
     def undecided(self, is_new: Mask, decides: Mask) -> Mask:
-        """Return a mask of the MVCC versions that are not hidden by a newer version of their key.
+        """Return one boolean per MVCC version, true unless a newer version of its key supersedes
+        it.
 
-        `is_new` marks the first version of each key. `decides` marks the versions that hide older
-        ones, such as puts and deletes.
+        The arguments also have one boolean per version. `is_new` is true for the newest version of
+        each key. `decides` is true for a version that supersedes older ones, such as a put or a
+        delete.
         """
         follows_decision = np.concatenate(([self._decided], decides[:-1]))
         if (is_new | follows_decision).all():
@@ -51,11 +57,11 @@ class DecidedKeys:
         return undecided
 
     def carry_over(self, is_new: Mask, decides: Mask) -> None:
-        """Carry state over to the next batch of MVCC versions, which may continue this batch's last
-        key.
+        """Remember whether this batch had a put or delete that supersedes its last key's older
+        versions.
 
-        The state is whether that key already has a version that hides its older versions. `is_new`
-        marks the first version of each key, and `decides` the versions that hide older ones.
+        Call this after each batch, because those older versions may be in the next batch. The
+        arguments are the same as for `undecided`.
         """
         start = is_new.tobytes().rfind(1)
         if start >= 0:
@@ -65,12 +71,13 @@ class DecidedKeys:
 
 
 class Picked(Struct):
-    """A batch of MVCC versions, with the result of selecting the visible ones.
+    """A batch of write CF records, and which of them a reader at the scan's timestamp sees.
 
     - `keys`, `values`, `types`: the key, write record and record type of every version.
-    - `candidates`: the indexes of the versions that may be visible.
-    - `records`: the parsed write records of the candidates.
-    - `rows`: the positions in `candidates` of the versions that are visible.
+    - `candidates`: the indexes of the versions that passed a first filter and were fully parsed.
+    - `records`: the parsed write records, one per candidate.
+    - `rows`: the candidates that are visible. For each `row`, `candidates[row]` is the version's
+      index in the batch.
     """
 
     keys: VersionKeys
@@ -103,11 +110,14 @@ class Picked(Struct):
 
 
 class Picker:
-    """Selects the MVCC versions that are visible at a timestamp from write CF batches in key order.
+    """Filters write CF records down to the MVCC versions that a reader at one timestamp sees.
 
-    - `user_key`: the last key seen, without its timestamp.
-    - `newest_ts`: the highest commit timestamp seen, including versions too new to be visible.
-    - `has_fenced`: whether a GC fence has hidden a key, which removes the key without a delete.
+    Pass it the records in batches, in key order. These attributes describe the batches so far:
+
+    - `user_key`: the last key, without its timestamp.
+    - `newest_ts`: the highest commit timestamp, including versions too new to be visible.
+    - `has_fenced`: whether any version was invisible because of TiKV's GC fence. Such a key
+      disappears although it has no delete record.
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
@@ -171,8 +181,10 @@ class Picker:
         return Picked(read, values, types, candidates, records, rows)
 
 
-def _at_key(error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
+def _at_key(record_error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
     return attach_raw_key(
-        CorruptionError(f"{error} at key {keys[row].hex().upper()} in the write column family"),
+        CorruptionError(
+            f"{record_error} at key {keys[row].hex().upper()} in the write column family"
+        ),
         keys[row],
     )
