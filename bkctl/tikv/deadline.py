@@ -43,11 +43,11 @@ class Deadline:
         """The seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self._end - time.monotonic())
 
-    def wait(self, cause: RetryCause, what: str, at_least: float = 0.0) -> None:
+    def wait(self, cause: RetryCause, last_failure: str, at_least: float = 0.0) -> None:
         """Back off before the next attempt of a request, or raise ClusterError if time is up.
 
         `cause` determines the delay, and `at_least` is the delay in seconds that the server
-        requested. `what` describes the last failure, and becomes the error message.
+        requested. `last_failure` says why the previous attempt failed, for the error message.
         """
         first, longest = cause.value
         tries = self._tries.get(cause, 0)
@@ -56,8 +56,10 @@ class Deadline:
         pause = max(pause, min(at_least, longest))
         if pause >= self.left:
             raise ClusterError(
-                f"{what}; tried for {self._seconds:.0f} s, then the request to the cluster "
+                f"{last_failure}; tried for {self._seconds:.0f} s, then the request to the cluster "
                 "timed out"
             )
         if self._ended.wait(pause):
-            raise ClusterError(f"{what}; the request was not retried because the run is ending")
+            raise ClusterError(
+                f"{last_failure}; the request was not retried because the run is ending"
+            )

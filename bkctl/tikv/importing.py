@@ -65,8 +65,9 @@ class SstPart(Struct, frozen=True):
 class Importer:
     """A thread-safe client that uploads SST files to TiKV stores and ingests them.
 
-    The callback `take` receives the size of each chunk before it is sent. It is called only for a
-    file's first upload, not for further replicas or retries.
+    The callback `take` lets the caller count or throttle uploaded bytes: it receives the size of
+    each chunk before the chunk is sent. Each file counts once, even if it is uploaded again to
+    another replica or in a retry.
     """
 
     def __init__(

@@ -121,8 +121,9 @@ class LockResolver:
     ) -> tuple[dict[int, _Outcome], OpenLock | None]:
         """Find out whether the transactions that own these locks were committed or rolled back.
 
-        Return the outcomes by start_ts, and the first lock whose transaction has not ended. An
-        expired transaction is rolled back or committed by this call.
+        Return two things: a dict from each ended transaction's start_ts to its outcome, and the
+        first lock whose transaction is still open (or None). As a side effect, a transaction whose
+        lock TTL has expired is rolled back or committed.
         """
         outcomes: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
@@ -186,10 +187,10 @@ class LockResolver:
         rollback_if_not_exist: bool = False,
         force_sync_commit: bool = False,
     ) -> CheckTxnStatusResponse:
-        """Ask TiKV for the status of a lock's transaction, which its primary key records.
+        """Send CheckTxnStatus for the transaction that owns `lock`, and return TiKV's response.
 
-        The request omits caller_start_ts, which would raise the min_commit_ts of a running
-        transaction.
+        The request leaves caller_start_ts unset, so that TiKV does not push the min_commit_ts of a
+        running transaction forward.
         """
         request = kvrpcpb_pb2.CheckTxnStatusRequest(
             primary_key=lock.primary_lock,
@@ -208,7 +209,7 @@ class LockResolver:
         Return the outcome, or None if the transaction fell back to ordinary two-phase commit.
         """
         start_ts, commit_ts = primary.lock_version, primary.min_commit_ts
-        missing: int | None = None
+        reported_commit_ts: int | None = None
         for keys, answer in self._by_region(
             primary.secondaries,
             lambda store: store.tikv.KvCheckSecondaryLocks,
@@ -217,22 +218,22 @@ class LockResolver:
             check_answer(answer.error)
             if len(answer.locks) < len(keys):
                 # If one key is committed or rolled back, the entire transaction is.
-                if missing not in (None, answer.commit_ts):
+                if reported_commit_ts not in (None, answer.commit_ts):
                     raise ClusterError(
                         f"cannot resolve locks: the keys of transaction {start_ts} have different "
                         "commit timestamps, so the cluster's data is inconsistent"
                     )
-                missing = answer.commit_ts
+                reported_commit_ts = answer.commit_ts
                 continue
             if not all(lock.use_async_commit for lock in answer.locks):
                 return None
             commit_ts = max(commit_ts, *(lock.min_commit_ts for lock in answer.locks))
-        if missing and missing < commit_ts:
+        if reported_commit_ts and reported_commit_ts < commit_ts:
             raise ClusterError(
-                f"cannot resolve locks: transaction {start_ts} was committed at {missing}, "
-                "before the min_commit_ts of one of its locks"
+                f"cannot resolve locks: transaction {start_ts} was committed at "
+                f"{reported_commit_ts}, before the min_commit_ts of one of its locks"
             )
-        end = _Outcome(commit_ts if missing is None else missing)
+        end = _Outcome(commit_ts if reported_commit_ts is None else reported_commit_ts)
         for _keys, answer in self._by_region(
             [*primary.secondaries, primary.key],
             lambda store: store.tikv.KvResolveLock,

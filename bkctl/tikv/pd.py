@@ -95,10 +95,10 @@ class PdClient:
         self._cluster_id = 0
         try:
             self._find_leader(self.deadline(min(seconds, _FIRST_SECONDS)))
-        except ClusterError as e:
+        except ClusterError as connection_error:
             self.close()
-            hint = "" if tls else ", and specify --ca if the cluster uses TLS"
-            raise UsageError(f"{e}; check --pd{hint}") from None
+            tls_hint = "" if tls else ", and specify --ca if the cluster uses TLS"
+            raise UsageError(f"{connection_error}; check --pd{tls_hint}") from None
         except BaseException:
             self.close()
             raise
@@ -132,7 +132,10 @@ class PdClient:
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """Cancel the retries of all threads that use this client while the `with` block runs."""
+        """Tell the threads that use this client to stop retrying their requests.
+
+        Wait for the threads inside the `with` block. After the block, retries work again.
+        """
         self._ended.set()
         try:
             yield

@@ -91,9 +91,7 @@ def paused_schedulers(
 
 
 class _Pause:
-    """A pause of PD's schedulers, which remembers the original settings in
-    order to restore them.
-    """
+    """Pauses and resumes PD's schedulers, and restores the PD settings changed for the pause."""
 
     def __init__(self, urls: str, tls: Tls | None, store_count: int) -> None:
         self._urls, self._tls = urls, tls

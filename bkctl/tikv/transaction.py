@@ -218,9 +218,9 @@ def _check_conflict(error: Refusal) -> None:
     if error.HasField("conflict") and error.conflict.start_ts == error.conflict.conflict_ts:
         raise ClusterError(_ROLLED_BACK)
     if error.HasField("conflict"):
-        key, ts = error.conflict.key.hex().upper(), error.conflict.conflict_commit_ts
+        key, commit_ts = error.conflict.key.hex().upper(), error.conflict.conflict_commit_ts
         raise ClusterError(
-            f"write conflict: key {key} was written by another client at {ts}: {_AGAIN}"
+            f"write conflict: key {key} was written by another client at {commit_ts}: {_AGAIN}"
         )
     if not error.HasField("locked"):
         check_answer(error)

@@ -83,11 +83,11 @@ class StoredMeta(Struct, frozen=True):
     index_names: tuple[str, ...] = ()
 
     def damage(self, report: Report | None) -> str:
-        """Check backupmeta against the SHA-256 in the backup's report, and describe any mismatch.
+        """Return a message if the backupmeta file is corrupt, or "" if it is intact.
 
-        If no hash was recorded and bkctl wrote the backup, check instead that encoding the metadata
-        again yields the same file. Return "" if there is no mismatch. No other check detects a
-        flipped bit in a file's key range or in a version string.
+        The file's SHA-256 is compared with the one recorded in `report`. If none is recorded and
+        bkctl wrote the backup, the parsed metadata must encode to the same bytes as the file. No
+        other check detects a flipped bit in a key range or a version string.
         """
         if report is not None and report.backupmeta_sha256:
             matches = self.sha256 == report.backupmeta_sha256
@@ -338,10 +338,12 @@ class BackupDir:
                     raise
         except NotFoundError:
             if self.list_files():
-                what = f"is unfinished (it has no {META_NAME}) and cannot be used"
+                missing_or_unfinished = f"is unfinished (it has no {META_NAME}) and cannot be used"
             else:
-                what = "does not exist"
-            raise UsageError(f"{self.where} {what}; run bkctl list to see the backups") from None
+                missing_or_unfinished = "does not exist"
+            raise UsageError(
+                f"{self.where} {missing_or_unfinished}; run bkctl list to see the backups"
+            ) from None
 
     def _is_encrypted_by_br(self) -> bool:
         """Return whether br encrypted the backup, judging by the files other than backupmeta.
@@ -437,8 +439,9 @@ class BackupDir:
         return bool(self._read_claim_fields().keys() - {DELETED_FIELD})
 
     def _read_claim_fields(self) -> dict[str, Any]:
-        """Return the JSON fields of backup.lock, or an empty dict if it is not
-        JSON (as with br).
+        """Return the JSON object in the backup's backup.lock file.
+
+        Return an empty dict if the file is missing or is not JSON. br writes plain text there.
         """
         with suppress(ValueError, CorruptionError):
             return decode(self.read_claim() or b"{}", dict[str, Any])

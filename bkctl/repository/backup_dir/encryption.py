@@ -36,11 +36,11 @@ _CHUNK = 1 << 20
 
 
 def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
-    """Return the backup metadata without encryption IVs if the SST files are not encrypted.
+    """Clear the encryption IVs that TiKV recorded for SST files that it did not encrypt.
 
-    TiKV may record an IV even for a file that it did not encrypt, so the files themselves are
-    tested. If no valid file is available, the backup is assumed to be unencrypted, because br would
-    have encrypted backupmeta too. The metadata of a backup that bkctl wrote is returned unchanged.
+    Return the corrected metadata. The SST files are opened to test whether they are encrypted. If
+    none is intact, they count as unencrypted, because br would have encrypted backupmeta too. The
+    metadata of a backup that bkctl wrote is returned unchanged.
     """
     if is_own(meta.br_version):
         return meta

@@ -36,9 +36,10 @@ class RecoveryPoints(Struct, frozen=True):
 
     @classmethod
     def of(cls, entries: Iterable[tuple[int, KeySet]]) -> RecoveryPoints:
-        """Build the mapping from pairs of a recovery point and a key set.
+        """Build a RecoveryPoints from (timestamp, keys) pairs.
 
-        A key that is in several of the sets gets the earliest of their recovery points.
+        Each pair says that the backup has every write to those keys up to that timestamp. A key
+        that is in several pairs gets the earliest timestamp.
         """
         by_time: dict[int, KeySet] = {}
         for ts, keys in entries:
@@ -53,7 +54,7 @@ class RecoveryPoints(Struct, frozen=True):
 
     @property
     def keys(self) -> KeySet:
-        """All keys for which the backup is known to have every write up to some timestamp."""
+        """The keys that have a recovery point: a timestamp up to which no write is missing."""
         return self.since(1)
 
     def since(self, ts: int) -> KeySet:
@@ -61,19 +62,19 @@ class RecoveryPoints(Struct, frozen=True):
         return KeySet.of(r for at, keys in self.parts if at >= ts for r in keys.ranges)
 
     def least(self, keys: KeySet = ALL_KEYS) -> int:
-        """Return the latest timestamp up to which the backup has every write to all of `keys`.
+        """Return the earliest recovery point among `keys`, or 0 if one of the keys has none.
 
-        Return 0 if no such timestamp is known for one of the keys.
+        Up to that timestamp, the backup has every write to every one of the keys.
         """
         if not keys or keys - self.keys:
             return 0
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
     def annotate(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
-        """Label each of a backup's key ranges with the timestamp up to which it has every write.
+        """Return copies of the key ranges `covered`, with `through` set to their recovery point.
 
-        Return copies of the ranges in `covered`, with that timestamp in their `through` field. A
-        range is split if the timestamp differs among its keys.
+        The recovery point is the timestamp up to which the backup has every write to a key. A range
+        whose keys have different recovery points is split.
         """
         found: list[CoveredKeys] = []
         for each in covered:
@@ -86,10 +87,10 @@ class RecoveryPoints(Struct, frozen=True):
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
     def after(self, covered: Iterable[CoveredKeys]) -> RecoveryPoints:
-        """Return the timestamps up to which keys have all writes after the next backup.
+        """Return the recovery points of a backup chain after one more backup is appended to it.
 
-        This object describes the backup chain so far. `covered` lists the key ranges that the next
-        backup of the chain contains.
+        `self` holds the chain's current recovery points. `covered` lists the key ranges in the
+        appended backup.
         """
         by_time_range: dict[tuple[int, int], list[CoveredKeys]] = {}
         for each in covered:
@@ -112,10 +113,11 @@ NOT_COMPLETE = RecoveryPoints()
 
 
 def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:
-    """Infer the timestamp up to which a backup has every write, for backups that do not record it.
+    """Estimate the timestamp up to which a backup has every write; return 0 if it is unknown.
 
-    Return 0 if the timestamp is unknown. `is_own` says whether bkctl took the backup; backups taken
-    by br never have a report.
+    Use this if the backup's report.json does not state that timestamp, or if `report` is None.
+    `end_ts` is the backup's end timestamp. `is_own` is True if bkctl took the backup, and False if
+    br did.
     """
     if report is None:
         return 0 if is_own else end_ts

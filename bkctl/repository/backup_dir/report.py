@@ -105,7 +105,9 @@ class RangeError(Struct, frozen=True):
 
 
 class PartNote(Struct, frozen=True):
-    """The report entry for one store, in a backup that each TiKV machine took of its own store.
+    """The report.json entry for one store of a backup that several machines took together.
+
+    In such a backup, each TiKV machine backs up its own store.
 
     - `host`: the machine that backed up the store.
     - `pinned_at`: when the snapshot of the store's files was taken, in Unix seconds.
@@ -199,8 +201,8 @@ class Report(Struct, frozen=True):
     def store_sequences(self) -> tuple[StoreSequence, ...]:
         """The last RocksDB sequence number of each store at the time of the backup.
 
-        The numbers are part of the recorded RocksDB states (`lineages`). They are also stored
-        separately, because those large records are skipped when backups are listed.
+        This also works for a report that was read with `figures_only`, which leaves `lineages`
+        empty.
         """
         states = (StoreSequence(e.store_id, e.lineage.last_sequence) for e in self.lineages)
         return tuple(states) or self.sequences
@@ -314,10 +316,11 @@ class Report(Struct, frozen=True):
 
 
 def _nested(entry: Any) -> Any:
-    """Reshape one list entry of report.json so that it can be decoded into its Struct.
+    """Prepare a JSON object from one of the lists in report.json for decoding.
 
-    The JSON stores the fields of a key range or of a store's RocksDB state directly in the entry.
-    The Structs expect them in a nested object, named `keys` or `lineage`.
+    The JSON is flat, as in `{"start_key": ...}`, but the Python class expects `{"keys":
+    {"start_key": ...}}`. An object without a start key describes a store's RocksDB state, and is
+    nested under `lineage` instead.
     """
     if not isinstance(entry, dict):
         return entry

@@ -25,9 +25,10 @@ def format_time(unix_seconds: float) -> str:
 
 
 def written(entry: object) -> dict[str, object]:
-    """Convert a Struct to the flat JSON object that represents it in a list of report.json.
+    """Convert an item of a report's list, such as a backed-up key range, to a JSON object.
 
-    Bytes are written in upper-case hexadecimal.
+    The fields of the item's `keys` attribute move to the top level of the object. Bytes become
+    upper-case hexadecimal.
     """
     fields = to_builtins(entry, builtin_types=(bytes,))
     return {

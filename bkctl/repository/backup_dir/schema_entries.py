@@ -86,18 +86,18 @@ class _EntryReader(Generic[_T]):
                 yield from self._read_file(take_entry(backup_pb2.File, stream, field, where), depth)
 
     def _read_file(self, entry: backup_pb2.File, depth: int) -> Iterator[_T]:
-        where = f"{self._source}: index object {entry.name}"
+        metadata_file = f"{self._source}: index object {entry.name}"
         # An index that names a file twice may contain a cycle.
         if entry.name in self._seen or len(self._seen) == _MAX_OBJECTS or depth == _MAX_DEPTH:
             raise CorruptionError(
-                f"{where} is listed twice, or exceeds the limit on the size or nesting depth of "
-                "metadata files; the backup metadata is corrupt"
+                f"{metadata_file} is listed twice, or exceeds the limit on the size or nesting "
+                "depth of metadata files; the backup metadata is corrupt"
             )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:
-            yield from self._read_node(stored.stream(), stored.size, where, depth + 1)
+            yield from self._read_node(stored.stream(), stored.size, metadata_file, depth + 1)
             if entry.sha256 and stored.sha256() != entry.sha256:
                 raise CorruptionError(
-                    f"{where} does not have the SHA-256 that was recorded for it; the backup "
-                    "metadata is corrupt"
+                    f"{metadata_file} does not have the SHA-256 that was recorded for it; the "
+                    "backup metadata is corrupt"
                 )

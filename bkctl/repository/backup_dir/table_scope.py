@@ -48,15 +48,15 @@ class ScopedTable(Struct, frozen=True, gc=False, cache_hash=True):
 
 
 class DdlEffects(Struct, frozen=True):
-    """The tables and partitions affected by DDL jobs between an incremental backup and its base.
+    """The tables and partitions that DDL jobs changed between a backup and its base backup.
 
     Each field is a set of table or partition IDs:
 
-    - `created`: allocated after the base backup, so they need no data from it.
+    - `created`: those created after the base backup, which therefore need no data from it.
     - `exchanged`: tables that already had rows when EXCHANGE PARTITION made them a partition.
-    - `incomplete_rows`: their rows were being backfilled while the base backup was taken, so
-      neither backup has the backfill's first writes.
-    - `incomplete_indexes`: the same for a backfill of their indexes.
+    - `incomplete_rows`: those whose rows a DDL job was backfilling during the base backup.
+      The rows that the job wrote first are in neither backup.
+    - `incomplete_indexes`: like `incomplete_rows`, but the job was backfilling an index.
     """
 
     created: frozenset[int] = frozenset()
@@ -78,7 +78,10 @@ class TableScope(Struct, frozen=True, cache_hash=True):
 
     @property
     def is_cluster(self) -> bool:
-        """Whether br backed up the entire cluster: the backup has `mysql` and other databases."""
+        """Whether this looks like a br backup of an entire cluster.
+
+        It does if it contains the `mysql` system database and at least one other database.
+        """
         return "mysql" in self.database_keys and len(self.databases) > 1
 
     @property
@@ -170,13 +173,13 @@ def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
 def read_table_scope(
     backup_dir: BackupDir, start_ts: int, *, is_empty_of_br: bool
 ) -> TableScope | None:
-    """Read which databases and tables a backup taken by br contains.
+    """Return the databases and tables in a backup taken by br.
 
-    `start_ts` is the backup's start timestamp, or 0 for a full backup. `is_empty_of_br` means that
-    br took the backup but found nothing to back up.
+    Return None if the backup lists no schemas. If the caller knows that br took the backup and
+    found nothing to back up, it sets `is_empty_of_br` and gets an empty TableScope instead.
 
-    Return None if the backup lists no schemas and `is_empty_of_br` is false, which means that a
-    program other than br wrote it. Raise CorruptionError if the metadata is corrupt.
+    `start_ts` is the backup's start timestamp, or 0 for a full backup. Raise CorruptionError if the
+    metadata is corrupt.
     """
     databases: set[str] = set()
     tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)

@@ -29,13 +29,19 @@ class EncryptedMetaError(UsageError):
     """br encrypted the backup's metadata, and the key is missing or wrong."""
 
 
-def key_error(where: str, *, has_key: bool) -> EncryptedMetaError:
-    """Return the error for the backup at `where`, whose metadata cannot be decrypted."""
-    return EncryptedMetaError(f"{where} is {key_problem(has_key=has_key)}")
+def key_error(backup_location: str, *, has_key: bool) -> EncryptedMetaError:
+    """Return the error to raise if a backup's metadata cannot be decrypted.
+
+    `has_key` says whether the user specified an encryption key.
+    """
+    return EncryptedMetaError(f"{backup_location} is {key_problem(has_key=has_key)}")
 
 
 def key_problem(*, has_key: bool) -> str:
-    """Return the message text for a br backup whose encryption key is missing or wrong."""
+    """Return the words that follow "backup X is" in an error about a br encryption key.
+
+    `has_key` is True if the user specified a wrong key, and False if the user specified none.
+    """
     if has_key:
         return "encrypted by br with a different key or method; check --crypter.method and the key"
     return "encrypted by br; specify --crypter.method and --crypter.key-file to read it"

@@ -29,8 +29,8 @@ class CoveredKeys(Struct, frozen=True, omit_defaults=True):
 
     - `start_ts`: the backup has the changes after this TSO, or all data if it is 0.
     - `through`: the TSO up to which no write is missing; 0 if unknown, None if not recorded.
-    - `is_compared`: the changes were found by comparing the store with the previous backup,
-      so the backup has every difference, regardless of its timestamp.
+    - `is_compared`: the store's data was compared with the previous backup to find the changes.
+      The backup then also has changes whose timestamps are before `start_ts`.
     """
 
     keys: KeyRange

@@ -313,7 +313,7 @@ class _Contents:
         return None if head.is_raw_kv or notes == TableNotes() else notes
 
     def of(self, head: backup_pb2.BackupMeta) -> BackupMeta:
-        """Build the BackupMeta from the header and the collected entries."""
+        """Combine the collected files and schemas with backupmeta's other fields, from `head`."""
         return BackupMeta(
             cluster_id=head.cluster_id,
             cluster_version=head.cluster_version,

@@ -236,8 +236,8 @@ class _Walk:
         name = str(entry.name)
         try:
             check_name(name)
-        except StorageError as e:
-            raise CorruptionError(f"{self._source}: {e}") from None
+        except StorageError as invalid_file_name:
+            raise CorruptionError(f"{self._source}: {invalid_file_name}") from None
         if not self._sink.is_new(name):
             raise CorruptionError(
                 f"{self._source}: the metadata lists {name} twice, so it is corrupt"
@@ -269,8 +269,8 @@ class _Walk:
             )
         try:
             self._sink.add_file(file, self._index)
-        except CorruptionError as e:
-            raise CorruptionError(f"{self._source}: {e}") from None
+        except CorruptionError as file_entry_error:
+            raise CorruptionError(f"{self._source}: {file_entry_error}") from None
 
     def _raw_range(self, raw_range: backup_pb2.RawRange) -> None:
         self._raw_ranges += 1

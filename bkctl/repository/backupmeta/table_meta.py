@@ -44,12 +44,16 @@ class IndexObject(Struct, frozen=True):
 class TableNotes(Struct, frozen=True):
     """The part of a backup's metadata that br needs to restore TiDB tables.
 
+    A list that is too large for backupmeta is stored in additional metadata files. The fields named
+    `*_objects` refer to such files.
+
     - `schemas`: the table schemas in backupmeta itself, as encoded protobuf messages.
-    - `schema_objects`: the additional metadata files that hold the schemas if they are large.
-    - `beside`: the names of the SST files that hold no table data, which are hidden from br.
-    - `file_objects`: the additional metadata files, if any, that list SST files of tables.
-    - `beside_objects`: the additional metadata files, if any, that list the hidden SST files.
-    - `ddl_objects`: the metadata files with the DDL jobs of an incremental backup taken by br.
+    - `schema_objects`: the files with table schemas.
+    - `file_objects`: the files that list the SST files with table data.
+    - `beside`: the names of the SST files without table data. They are listed separately,
+      so that br does not see them.
+    - `beside_objects`: the files that list the SST files named in `beside`.
+    - `ddl_objects`: the files with the DDL jobs of an incremental backup taken by br.
     - `policies`: the placement policies, as JSON.
     - `new_collations`: whether new collations are enabled, "True" or "False" as in mysql.tidb.
     """
@@ -65,7 +69,10 @@ class TableNotes(Struct, frozen=True):
 
     @property
     def unopened(self) -> tuple[IndexObject, ...]:
-        """The metadata files with schemas or DDL jobs, which loading backupmeta does not read."""
+        """The additional metadata files that hold table schemas or DDL jobs.
+
+        The backupmeta parser records their names but does not open them.
+        """
         return (*self.schema_objects, *self.ddl_objects)
 
 
@@ -81,9 +88,9 @@ class MetaWriter:
         self.names: list[str] = []
 
     def open(self, kind: str) -> MetaEntries:
-        """Start collecting one kind of backupmeta entry: SST file entries or table schemas.
+        """Return a new collector for the list of SST files or of table schemas, as `kind` says.
 
-        The returned collector must be closed before the next one is opened.
+        Close each collector before opening the next one.
         """
         return MetaEntries(self, kind)
 
@@ -106,10 +113,10 @@ class MetaWriter:
 
 
 class MetaEntries:
-    """Collects backupmeta entries of one kind, and moves them to separate files if they grow large.
+    """Collects the list of SST files, or the list of table schemas, for a new backupmeta file.
 
-    The entries describe either SST files or table schemas. `left` holds the entries that have not
-    been moved.
+    If the list grows too large for backupmeta, it is written to additional metadata files, which
+    `objects` refers to. `left` holds the list items that are still in memory.
     """
 
     def __init__(self, meta_writer: MetaWriter, kind: str) -> None:

@@ -85,12 +85,11 @@ class Chains:
     def _preference(
         self, base: BackupSummary, named: str = ""
     ) -> tuple[bool, bool, bool, bool, float, bool, str]:
-        """Return a sort key for choosing which of several backups an incremental backup depends on.
+        """Rank `base` as a candidate for the base of an incremental backup; the highest rank wins.
 
-        `base` is the candidate, and `named` is the name that the incremental backup recorded for
-        its base. A complete backup with an intact, short chain is preferred. Among copies of one
-        backup, the one with the recorded name is preferred, because another copy may have missing
-        files.
+        A complete backup with an intact, short chain ranks highest. `named` is the base name that
+        the incremental backup recorded. It breaks ties between copies of one backup, because a copy
+        under another name may have missing files.
         """
         return (
             base.is_complete,
@@ -196,17 +195,18 @@ class Chains:
         """
         backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
         if backup.state is BackupState.UNFINISHED:
-            by = f" (started by {backup.claimed_by})" if backup.claimed_by else ""
+            started_by = f" (started by {backup.claimed_by})" if backup.claimed_by else ""
             raise UsageError(
-                f"{self._where}: backup {name} is unfinished{by} and cannot be used; run bkctl "
-                "list to see the backups"
+                f"{self._where}: backup {name} is unfinished{started_by} and cannot be used; run "
+                "bkctl list to see the backups"
             )
         return backup
 
     def store_state(self, backup: BackupSummary) -> int:
-        """Return a tie-breaking rank for backups that contain the same committed transactions.
+        """Return a number that orders backups that have the same committed transactions.
 
-        A backup ranks higher if it read its stores later, judging by RocksDB sequence numbers.
+        The backup that was taken later, judging by the stores' RocksDB sequence numbers, gets the
+        larger number.
         """
         return self._states.get(backup.name, 0)
 
@@ -292,10 +292,12 @@ class Chains:
         known = sorted((cluster, store) for cluster, store in stores if cluster and store)
         if len(known) > 1:
             store_list = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])
-            by_store = "with --store-id, or " if len({store for _, store in known}) > 1 else ""
+            store_id_option = (
+                "with --store-id, or " if len({store for _, store in known}) > 1 else ""
+            )
             raise UsageError(
                 f"{self._where}: cannot choose the latest backup: the repository has backups of "
-                f"several stores ({store_list}); choose one {by_store}by its name"
+                f"several stores ({store_list}); choose one {store_id_option}by its name"
             )
         newest = max(backups, key=self._order)
         check_unambiguous(self._where, newest, backups)
@@ -320,11 +322,11 @@ def check_has_snapshot(where: str, backup: BackupSummary) -> None:
 
 
 def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
-    """Return a sort key for how well a candidate base backup matches an incremental backup.
+    """Rank how well the tables of a candidate base backup match those of an incremental backup.
 
-    `base` describes the candidate, and `facts` the incremental backup. A candidate ranks higher if
-    it is missing fewer of the needed tables, and then if it was taken of the same databases or with
-    the same table filters.
+    `base` describes the candidate, and `facts` the incremental backup. The fewer needed tables the
+    candidate is missing, the higher its rank. On a tie, a candidate with the same databases or
+    table filters as the incremental backup ranks higher.
     """
     tables, theirs = facts.br_tables, base.br_tables
     if tables is None:
@@ -372,10 +374,11 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 
 
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
-    """Return whether `base` is the backup that an incremental backup recorded as its base.
+    """Return whether `base` is the backup that an incremental backup names as its base.
 
-    `facts` describes the incremental backup. A backup that was merged from the recorded base also
-    matches. A different backup that reuses the name does not.
+    `facts` describes the incremental backup. The name must match, and so must the backupmeta hash
+    if it is known. If a chain ending in the named backup was merged into one backup, that merged
+    backup matches too.
     """
     own = base.facts
     if facts.base not in (base.name, *own.same_as):

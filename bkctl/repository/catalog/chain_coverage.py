@@ -54,8 +54,8 @@ class ChainLink(Struct, frozen=True):
     - `lineages`, `contents`: the stores' RocksDB states and the digests of the data, which
       later backups use to detect changes.
     - `is_of_tables`: this is a table backup taken by br.
-    - `possibly_new`: pairs of a table's keys and the keys of those of its partitions that may
-      have been created after the previous backup.
+    - `possibly_new`: the partitions that may have been created after the previous backup.
+      Each item is (keys of the table, keys of those partitions).
     """
 
     name: str
@@ -161,7 +161,10 @@ def link_of(
 
 
 def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
-    """Determine the key ranges of a table backup taken by br, from its list of tables `scope`."""
+    """Return the key ranges that the br table backup `name` contributes to its chain.
+
+    The ranges are derived from the IDs of the backup's tables, which `scope` lists.
+    """
     first_key = meta.files[0].start_key if meta.files else b""
     in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
     table_keys = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
@@ -201,13 +204,15 @@ def _is_own(meta: BackupMeta) -> bool:
 
 
 class ChainSoFar(Struct, frozen=True):
-    """The keys that the first backups of a chain can restore, accumulated one backup at a time.
+    """The running result while a backup chain is checked for restorable keys, oldest backup first.
+
+    Call `with_link` to add each backup.
 
     - `last`: the most recently added backup.
     - `complete_keys`: the keys that can be restored as of that backup's end timestamp.
-    - `known`: the keys for which the backups have any data.
-    - `all_holes`: all keys that a backup left out, even if a later backup has them in full.
-    - `through`: for each key, the timestamp up to which the backups have all its writes.
+    - `known`: the keys for which the added backups have any data.
+    - `all_holes`: the keys that any added backup left out, even if a later one made up for it.
+    - `through`: for each key, the timestamp up to which no write is missing.
     """
 
     last: ChainLink | None = None
@@ -217,7 +222,7 @@ class ChainSoFar(Struct, frozen=True):
     through: RecoveryPoints = NOT_COMPLETE
 
     def with_link(self, link: ChainLink) -> ChainSoFar:
-        """Return the restorable keys after adding `link`, the next backup of the chain."""
+        """Return a copy of this result that includes `link`, the next backup of the chain."""
         if link.is_of_tables:
             return self._within(link.window)._add_link(self._with_new_partitions(link))
         return self._add_link(link)
@@ -236,7 +241,6 @@ class ChainSoFar(Struct, frozen=True):
         return ChainSoFar(link, complete_keys, known, holes, self.through.after(link.covered))
 
     def _within(self, keys: KeySet) -> ChainSoFar:
-        """Return a copy in which the restorable, known and missing keys are limited to `keys`."""
         holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
         return replace(
             self, complete_keys=self.complete_keys & keys, known=self.known & keys, all_holes=holes

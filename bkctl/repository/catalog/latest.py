@@ -10,13 +10,13 @@ from bkctl.repository.catalog.summary import BackupSummary
 
 
 def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
-    """Determine which backup is the newest among backups with the same committed transactions.
+    """Map each backup's name to a number that breaks ties when the newest backup is chosen.
 
-    Dropping tables, imports and GC change a store without a commit, and the machine's clock may be
-    wrong. The backups are therefore ranked by their stores' RocksDB sequence numbers.
+    Two backups tie if they have the same committed transactions. Their data can still differ,
+    because dropping tables, imports and GC change a store without a commit.
 
-    Return a rank for each backup name, where larger means newer. Tied backups that are not of the
-    same stores all get 0.
+    The number is the sum of the stores' RocksDB sequence numbers, so larger means newer even if a
+    clock was wrong. It is 0 if the tied backups are of different stores.
     """
     ties: dict[tuple[int | None, int], list[BackupSummary]] = {}
     for backup in backups:
@@ -61,11 +61,11 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
 
 
 def scope_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
-    """Yield warnings that the automatically chosen backup may not have the data the user expects.
+    """Yield warnings if the automatically chosen backup has other tables or keys than the rest.
 
-    `oldest_first` are all backups that could have been chosen. One warning names a newer backup
-    that has only some of the tables or keys. Another names a backup that may have data that
-    `chosen` does not have.
+    `oldest_first` are all backups that could have been chosen. There is a warning if a newer backup
+    was skipped because it has only some tables or keys. There is also one if another backup may
+    have data that `chosen` does not have.
     """
     scope, end_ts = chosen.facts.scope, chosen.facts.end_ts or 0
     others = [backup for backup in reversed(oldest_first) if backup.facts.scope != scope]

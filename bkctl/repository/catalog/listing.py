@@ -140,12 +140,11 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
     ) -> tuple[str, ...]:
-        """Return the names of corrupt backups that were skipped but may be newer than the chosen
-        one.
+        """Return the names of corrupt backups that might have been chosen if they were intact.
 
-        `chain` is the chosen backup with its base backups, oldest first. `name`, `at` and
-        `store_id` are the criteria by which it was chosen. Nothing is returned if the user
-        specified the backup by name.
+        These are the corrupt backups that may be newer than the chosen backup, the last one in
+        `chain`. `name`, `at` (a TSO) and `store_id` are what the user asked for. The result is
+        empty if the user named a specific backup.
         """
         if name not in (None, LATEST):
             return ()
@@ -196,7 +195,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
 
 
 def backup_folders(storage: Storage) -> list[str]:
-    """Return the names of the repository's directories, except those that no backup could have."""
+    """Return the names of the repository's directories that are valid backup names."""
     return [name for name in storage.list_folders() if _is_usable(name)]
 
 

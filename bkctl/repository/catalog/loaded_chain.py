@@ -73,8 +73,8 @@ def load_backup(backup_dir: BackupDir) -> LoadedBackup:
     and StorageError if the storage fails.
     """
     stored, report = backup_dir.load_meta(), backup_dir.read_report()
-    if problem := stored.damage(report):
-        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: {problem}")
+    if corruption_message := stored.damage(report):
+        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: {corruption_message}")
     return LoadedBackup(backup_dir, stored, report)
 
 

@@ -119,7 +119,10 @@ class _Sums:
         self._hashes = [array("Q") for _ in range(_BUCKETS)]
 
     def is_new(self, name: str) -> bool:
-        """Remember a file name and always return True. Duplicates are detected after parsing."""
+        """Record the hash of a file name, so that `has_duplicate_names` can check it later.
+
+        Always return True, which tells the backupmeta parser to accept the name.
+        """
         number = hash(name) & 0xFFFFFFFFFFFFFFFF
         self._hashes[number % _BUCKETS].append(number)
         return True

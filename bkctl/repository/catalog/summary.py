@@ -174,9 +174,9 @@ class BackupFacts(Struct, frozen=True):
 
     @property
     def reach(self) -> int:
-        """The TSO up to which the backup has all writes, but at most its end timestamp.
+        """The TSO that the backup's data is current to: normally its end timestamp.
 
-        If that TSO is unknown, the end timestamp is used.
+        It is earlier if the backup is known to have all writes only up to an earlier TSO.
         """
         return min(self.end_ts or 0, self.through or self.end_ts or 0)
 
@@ -220,10 +220,10 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def as_of(self) -> int:
-        """The TSO to use as a tie-breaker when sorting backups by the age of their data.
+        """The backup's end timestamp (a TSO), corrected for sorting backups by age.
 
-        It is normally the backup's end timestamp. If that was still in the future when the backup
-        was created, the creation time is used instead.
+        A backup can be taken with an end timestamp that lies in the future. For such a backup, the
+        creation time is returned as a TSO instead.
         """
         end_ts = self.facts.end_ts or 0
         if not 0 < self.created * 1000 < physical_ms(end_ts):
@@ -236,9 +236,9 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def weight(self) -> int:
-        """An estimate of the extra memory, in bytes, that unusually long text in this summary uses.
+        """The number of bytes by which this summary's text fields exceed their usual total size.
 
-        It is used to limit the memory needed for listing a repository.
+        A repository listing adds up these numbers to limit its memory use.
         """
         claim, facts = self.claim or Claim(), self.facts
         texts = (
@@ -350,9 +350,10 @@ def _summarize_log(
 def _why_unfinished(
     backup_dir: BackupDir, claim: Claim | None, report: Report | None, remark: str
 ) -> str:
-    """Return the remark that `bkctl list` shows for a backup directory without backupmeta.
+    """Return the note that `bkctl list` shows next to an unfinished backup, or "" for none.
 
-    `remark` describes a problem that was already found in the directory, or is empty.
+    `claim` and `report` are the backup's backup.lock and report.json, or None. `remark` is a
+    problem that the caller has already found in the backup, or is empty.
     """
     if claim is not None and claim.is_deleted:
         return "deletion of this backup was interrupted; run bkctl prune to finish it"
@@ -381,10 +382,9 @@ def _with_stored_files(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts
 
 
 def _per_store_remark(backup_dir: BackupDir) -> str:
-    """Return the `bkctl list` remark for a backup whose stores are backed up separately.
+    """Return the `bkctl list` note for an unfinished backup that is taken store by store.
 
-    The remark says how many of these per-store backups are waiting for `bkctl seal` to finalize the
-    backup.
+    The note counts the stores backed up so far, and tells the user to run `bkctl seal`.
     """
     names = (info.name for info in backup_dir.list_files())
     count = sum(f"/{PARTS_FOLDER}/" in name and name.endswith(".state") for name in names)
@@ -575,6 +575,10 @@ def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
 
 
 def _other_names(report: Report | None, claim: Claim) -> tuple[str, ...]:
-    """Return a backup's aliases: its original name, and the backup that it was merged from."""
+    """Return the other names by which incremental backups may refer to this backup.
+
+    One is the name that the backup was created with. If the backup was made by merging a chain,
+    another is the name of that chain's last backup.
+    """
     names = [claim.merged, *(() if report is None else (report.name, *report.merged_from[-1:]))]
     return tuple(dict.fromkeys(name for name in names if name))

@@ -129,13 +129,13 @@ class RepositoryLock:
         return True
 
     def find_dead(self, *, as_rival: bool = False) -> bytes | None:
-        """Check for a stale lock, which is one whose holder is no longer running.
+        """Return the contents of the lock file if the process that holds the lock has died.
 
-        Return the contents of the stale lock file, or None if there is no lock. Raise
-        RepositoryLockedError if the holder is alive. Deciding this may take up to `dead_after`
-        seconds.
+        Return None if there is no lock, and raise RepositoryLockedError if the process is alive.
+        Finding out can take up to `Timing.dead_after` seconds.
 
-        With `as_rival`, also return None if another run is already removing the lock.
+        Set `as_rival` if the caller wants a different lock that conflicts with this one. A lock
+        that another process is already removing then counts as absent.
         """
         seen = self._read()
         if seen is None or (as_rival and parse_holder(seen).is_clearing):
@@ -263,10 +263,10 @@ class RepositoryLock:
         return seen is not None and parse_holder(seen).token == self._holder.token
 
     def _lock_lost(self, seen: bytes | None) -> LockLostError:
-        what = (
+        was_removed_or_taken = (
             "was removed" if seen is None else f"was taken over by {parse_holder(seen).describe()}"
         )
         return LockLostError(
-            f"{self._storage.url}: this run's repository lock {what}, so it stopped changing the "
-            "repository; run the command again"
+            f"{self._storage.url}: this run's repository lock {was_removed_or_taken}, so it "
+            "stopped changing the repository; run the command again"
         )

@@ -51,10 +51,10 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
 
 
 def pins_and_tags_lock() -> Lockable:
-    """Describe the repository lock that a run must hold to change pins and tags.
+    """Describe the repository lock that a run must hold to change a backup's pin or tags.
 
-    Each call returns a lock with a new name, so it conflicts only with the repository-wide lock,
-    bkctl.lock.
+    Several runs can hold such locks at once, because each call returns a new lock file name. They
+    conflict only with the lock on the entire repository, bkctl.lock.
     """
     name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
@@ -136,15 +136,18 @@ class LockAcquirer:
             try:
                 self.take()
                 return
-            except RepositoryLockedError as e:
-                left = until - timing.monotonic()
-                if left <= 0:
+            except RepositoryLockedError as locked_error:
+                seconds_left = until - timing.monotonic()
+                if seconds_left <= 0:
                     raise
                 if not has_notified:
-                    self._notify(f"{str(e).removesuffix(ADVICE)}; waiting {left:.0f} s at most")
+                    self._notify(
+                        f"{str(locked_error).removesuffix(ADVICE)}; waiting {seconds_left:.0f} s "
+                        "at most"
+                    )
                     has_notified = True
             # Add jitter, so that waiting runs do not retry at the same moment.
-            timing.sleep(min(left, timing.poll * random.uniform(0.5, 1.5)))
+            timing.sleep(min(seconds_left, timing.poll * random.uniform(0.5, 1.5)))
 
     def take(self) -> None:
         """Acquire the lock, or raise RepositoryLockedError."""

@@ -229,9 +229,10 @@ def versions_of_chain(
 def _numbered(
     backup: Versions, usable: KeySet, number: int
 ) -> Iterator[tuple[bytes, int, Version]]:
-    """Yield one backup's versions of the keys in `usable`, as (key, `number`, version) tuples.
+    """Yield (key, `number`, version) for each of the backup's keys that is in the set `usable`.
 
-    `number` decides which backup comes first when several have a version of the same key.
+    The caller merges these tuples from several backups. For equal keys, the backup with the lower
+    `number` sorts first.
     """
     for keys in usable.ranges:
         for version in backup.versions(keys.start_key, keys.end_key):
@@ -258,13 +259,13 @@ def _file_start_key(file: BackupFile) -> bytes:
     return file.start_key
 
 
-def _find(entries: _Pairs, wanted: bytes, name: str) -> bytes:
+def _find(entries: _Pairs, wanted_key: bytes, file_name: str) -> bytes:
     for key, value in entries:
-        if key >= wanted:
-            if key == wanted:
+        if key >= wanted_key:
+            if key == wanted_key:
                 return value
             break
     raise CorruptionError(
-        f"{name}: the value of {wanted.hex().upper()} is missing from the default CF file, so the "
-        "backup is corrupt"
+        f"{file_name}: the value of {wanted_key.hex().upper()} is missing from the default CF "
+        "file, so the backup is corrupt"
     )

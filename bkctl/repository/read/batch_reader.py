@@ -148,9 +148,10 @@ def _qualified_name(layer: _RecordLayer, file: BackupFile) -> str:
 
 
 class _ChainTables(Tables):
-    """The SST files of a backup chain, arranged as RocksDB levels with one level per backup.
+    """Presents a backup chain's SST files as one RocksDB store, for bkctl's store scanner to read.
 
-    `levels` holds the indexes of the backups to read.
+    Each backup becomes one RocksDB level. `levels` selects the backups to read, by their position
+    in the chain.
     """
 
     def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:

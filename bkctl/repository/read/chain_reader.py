@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
 
 class KeyState(str, Enum):
-    """The status of a key that was looked up in a backup chain, such as whether it was found."""
+    """The outcome of looking up a key in a backup chain: found, deleted, expired and so on."""
 
     FOUND = "found"
     DELETED = "deleted"
@@ -199,7 +199,7 @@ class ChainReader:
 
     @cached_property
     def found_tables(self) -> ChainTables:
-        """The object that looks up and caches the TiDB tables of this backup chain."""
+        """The lookup for finding this backup chain's TiDB tables by ID or by name."""
         backup_dir, meta = self.newest
         return ChainTables(backup_dir, meta.tables, self._schemas)
 
@@ -213,10 +213,11 @@ class ChainReader:
         return SchemaReader(partial(pairs_of_chain, layers))
 
     def not_covered(self, start: bytes, end: bytes) -> KeySet:
-        """Return the keys in `[start, end)` for which the backup chain has no complete data.
+        """Return the keys in `[start, end)` that the backup chain cannot fully restore.
 
-        If the range is the entire key space and the chain is not partial, return only the keys that
-        one of its backups left out.
+        If `start` and `end` are both empty, the caller wants whatever was backed up. Keys that were
+        never backed up are then not returned, only those that one backup of the chain left out.
+        This exception does not apply to a partial backup, taken from a corrupt store.
         """
         with self._reporting_corruption():
             if not start and not end and not self.is_partial:
@@ -233,9 +234,10 @@ class ChainReader:
         )
 
     def _is_spanned_by_file(self, raw_key: bytes) -> bool:
-        """Return whether `raw_key` is in the key range of one of the backup's SST files.
+        """Return whether `raw_key` lies between the start and end keys of a backed-up SST file.
 
-        The result is False unless the chain consists of a single full backup that is not partial.
+        Always return False for a chain of several backups, and for a partial backup, taken from a
+        corrupt store.
         """
         return (
             len(self._layers) == 1

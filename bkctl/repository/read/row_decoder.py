@@ -46,10 +46,10 @@ class _TableSchema(Struct, frozen=True):
 
 
 class _GroupKey(Struct, frozen=True):
-    """Identifies the keys read from a backup that can be decoded together in one batch.
+    """The value by which keys read from a backup are grouped into batches for decoding.
 
-    Such keys belong to the same table, and either all or none of them are rows. `table_id` is None
-    for keys that belong to no table.
+    `table_id` is the table that the keys belong to, or None. `has_rows` says whether they are row
+    keys rather than, for example, index keys.
     """
 
     table_id: int | None = None

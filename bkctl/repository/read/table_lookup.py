@@ -36,10 +36,11 @@ class ChainTables:
     def __init__(
         self, newest: BackupDir, notes: TableNotes | None, open_schemas: Callable[[], SchemaReader]
     ) -> None:
-        """Prepare to look up tables, first in backupmeta and then in the backed-up TiDB meta keys.
+        """Prepare to look up the TiDB tables of a backup chain.
 
-        `newest` is the last backup of the chain, and `notes` is its table metadata. `open_schemas`
-        opens the meta keys of the chain.
+        `newest` is the chain's last backup, and `notes` is the table information in its backupmeta,
+        which is searched first. The callback `open_schemas` returns a reader of the schemas that
+        TiDB stores in TiKV (its meta keys), as the chain backed them up.
         """
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}

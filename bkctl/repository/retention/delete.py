@@ -51,7 +51,8 @@ def plan_deletion(
         _check_name(catalog, name)
     dependents = _dependents(catalog, chosen.keys())
     if dependents and not with_dependents:
-        raise UsageError(f"{catalog.url}: {_refusal(catalog.chains, dependents, chosen.keys())}")
+        dependents_message = _refusal(catalog.chains, dependents, chosen.keys())
+        raise UsageError(f"{catalog.url}: {dependents_message}")
     _check_pins(catalog, [*chosen, *(backup.name for backup in dependents)])
     chosen |= {
         backup.name: f"depends on {_needed(catalog.chains, backup, chosen.keys())}"
@@ -116,10 +117,9 @@ def _chain_health(chains: Chains, backup: BackupSummary) -> int:
 
 
 def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:
-    """Return the name of the backup to be deleted that `backup` depends on, for a message.
+    """Return the name of the newest backup in `names` that `backup` depends on.
 
-    `names` are the backups to be deleted. If `backup` depends on several of them, the newest is
-    returned.
+    `names` are the backups that the user wants to delete.
     """
     first = chains.find_base(backup) if backup.state is BackupState.UNFINISHED else backup
     to_delete = set(names)
@@ -141,10 +141,10 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
     removal = list_removal(storage, backup.name)
     objects = removal.present
-    if blocker := deletion_blocker(storage, objects, now):
+    if protected_because := deletion_blocker(storage, objects, now):
         raise UsageError(
-            f"{storage.url}: cannot delete the backup: {backup.name} is {blocker}; nothing "
-            "was deleted"
+            f"{storage.url}: cannot delete the backup: {backup.name} is {protected_because}; "
+            "nothing was deleted"
         )
     if backup.state is BackupState.UNFINISHED:
         kind = classify_unfinished(backup)[0]

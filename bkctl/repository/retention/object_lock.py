@@ -11,11 +11,10 @@ from bkctl.storage.base import ObjectInfo, Storage
 
 
 def deletion_blocker(storage: Storage, objects: Collection[ObjectInfo], now: float) -> str:
-    """Return the reason why a backup directory cannot be deleted yet, or "" if it can be.
+    """Return why a backup directory cannot be deleted yet, or "" if it can be.
 
-    `objects` are the files of the directory, and `now` is in Unix seconds. The retention of
-    backupmeta is queried separately, because some services omit retention from listings. That file
-    was written last, so no other file is retained for longer.
+    The reason is either object lock on the storage, or another backup inside the directory.
+    `objects` are the files of the directory, and `now` is in Unix seconds.
     """
     known = list(objects)
     for info in objects:
@@ -27,6 +26,8 @@ def deletion_blocker(storage: Storage, objects: Collection[ObjectInfo], now: flo
                 "it first"
             )
         if name == META_NAME and info.kept_until <= now:
+            # Some services omit retention from listings, so ask for that of backupmeta. It was
+            # written last, so no other file is retained for longer.
             known.append(storage.stat(info.name) or info)
     until = max((info.kept_until for info in known), default=0.0)
     if until <= now:

@@ -102,7 +102,7 @@ class RetentionGroup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> RetentionGroup:
-        """Return the group of backups of the same store, keys and tables that `backup` is in."""
+        """Return the retention group of `backup`, determined by its store, keys and tables."""
         facts = backup.facts
         return cls(
             facts.mode,
@@ -205,10 +205,13 @@ def judge(
 def _kept_for_tables(
     newest_first: list[BackupSummary], policy: RetentionPolicy, was_dropped: WasDropped
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Apply the retention rules separately to each set of tables that br backed up.
+    """Yield the br backups that must be kept so that every table has enough backups.
 
-    For each set, only backups that contain those tables are considered. Yield each backup that is
-    kept, the reason, and a warning if a table may have been dropped.
+    br backups can contain different tables. For each list of tables that occurs, the retention
+    rules are applied to the backups that contain all of those tables.
+
+    Each result is (backup, reason for keeping it, warning). The warning is empty unless a newer
+    backup of the same databases is missing some of the tables.
     """
     scopes = {scope.tables: scope for each in newest_first if (scope := each.facts.br_tables)}
     for scope in scopes.values():

@@ -88,7 +88,9 @@ class PrunePlan(Struct, frozen=True):
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
     def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
-        """Return the keep-or-delete decisions for the specified kinds of directory."""
+        """Return the plan's decisions about directories of these `kinds`, such
+        as corrupt backups.
+        """
         return tuple(decision for decision in self.decisions if decision.kind in kinds)
 
 
