@@ -99,10 +99,10 @@ class Cipher:
 
     @property
     def content_key(self) -> bytes:
-        """A secret key for hashing backup data, which is derived from the encryption key.
+        """A secret that is derived from the encryption key and mixed into hashes of backup data.
 
-        It is used for keyed hashes of the unencrypted data, and reveals nothing about the
-        encryption key.
+        Without the secret, nobody can use such a hash to test guesses about the unencrypted data.
+        The secret reveals nothing about the encryption key.
         """
         return hmac.new(self.key, _HASHED, hashlib.sha256).digest()
 

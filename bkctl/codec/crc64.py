@@ -42,11 +42,13 @@ def crc64(data: bytes) -> int:
 
 
 def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
-    """Compute the CRC-64/XZ of each of one or more byte strings, and return the XOR of the results.
+    """Return `crc64(s0) ^ crc64(s1) ^ ...` for one or more byte strings.
 
-    Each string is passed in two pieces. String `i` starts with the first `head_lengths[i]` bytes of
-    the matrix row `heads[i]`, and continues with `tails[i]`. Each row of `heads` has at least one
-    64-bit word, in memory order, and is padded with zeros.
+    The caller passes each string in two pieces, which saves joining them:
+      heads         a matrix whose row `i` holds the first piece of string `i`, padded with
+                    zeros to one or more 64-bit words
+      head_lengths  the length in bytes of each first piece
+      tails         the second piece of each string
     """
     lengths, total = head_lengths + tails.lengths, 0
     if int(lengths.max()) > _LONG:
@@ -70,12 +72,13 @@ def _linear(data: bytes | memoryview) -> int:
 
 
 def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
-    """Return the contribution of the strings' first bytes to the XOR of their CRC-64 checksums.
+    """Compute the part of the `xored_crcs` checksum that depends on each string's first piece.
 
-    A CRC is linear, so the start and the remainder of a byte string can be checksummed separately
-    and the results XORed. Row `i` of `heads` holds the start of string `i`, and `lengths[i]` is
-    that string's full length. The remainder of each string is treated as zeros here.
+    Row `i` of `heads` is the first piece of string `i`. `lengths[i]` is the length of the whole
+    string, including its second piece.
     """
+    # A CRC is linear, so the two pieces can be checksummed separately and the results XORed.
+    # The second piece of each string counts as zeros here.
     longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
         words = np.bitwise_xor.reduce(columns, axis=1)
@@ -89,10 +92,11 @@ def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
 
 
 def _xor_at_offsets(columns: U64, starts: I64, size: int) -> U8:
-    """XOR many short byte strings into a new buffer of zeros, each at its own offset.
+    """Return a buffer in which many short byte strings are overlaid with XOR.
 
-    String `j` is placed at offset `starts[j]`, and `columns[i][j]` is its 64-bit word number `i`.
-    Its first word is inverted, to account for the initial value of CRC-64/XZ. Returns the buffer.
+    String `j` is placed at offset `starts[j]`. Column `j` of the matrix `columns` holds that string
+    as 64-bit words. The first 8 bytes of each string are inverted, as CRC-64/XZ does with its
+    input.
     """
     counts = np.bincount(starts)
     places = counts.nonzero()[0]
@@ -135,16 +139,16 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
 
 
 def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
-    """XOR equally long byte ranges of `data` together, and return the CRC-64 of the XORed bytes.
+    """Return the XOR of the CRC-64 checksums of many byte strings that are stored in `data`.
 
-    A CRC is linear, so this equals the XOR of the ranges' CRCs but is faster to compute. The CRC
-    has an initial value of 0 and no final XOR.
-
-      starts   the offset of each range in `data`
-      skipped  for each range, the number of leading bytes that are treated as zeros
-      least    a lower bound on the number of bytes of a range that are not skipped
-      most     the length of every range
+    The CRC has an initial value of 0 and no final XOR. Each string is the end of a window of `most`
+    bytes in `data`.
+      starts   the offset of each window in `data`
+      skipped  the number of bytes in each window that come before the string
+      least    a lower bound on the length of the strings
     """
+    # Leading zeros do not change this CRC, and it is linear. So clear the bytes before each
+    # string, XOR the windows together, and compute only one CRC.
     total, step = 0, _CACHED // most
     for first in range(0, len(starts), step):
         rows = gather(data, starts[first : first + step], most)
@@ -156,8 +160,8 @@ def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, mos
 
 @lru_cache(32)
 def _suffix_masks(width: int, most: int) -> U8:
-    """Return a table of byte masks that clear the first bytes of a `width`-byte row.
+    """Return a matrix whose row `i` is `i` zero bytes followed by 0xFF bytes, `width` in total.
 
-    Mask `i` has `i` zero bytes followed by 0xFF bytes, for `i` from 0 to `most`.
+    `i` runs from 0 to `most`. ANDing a byte string with row `i` clears its first `i` bytes.
     """
     return ~prefix_masks(width)(np.arange(most + 1))

@@ -130,12 +130,12 @@ def read_struct(
             if fields[name].name not in found and (fields[name].required or name in needed):
                 raise FieldError("the field is missing from the JSON document")
     except FieldError as e:
-        why = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
-        raise CorruptionError(f"{source}: field {name} is corrupt ({why})") from None
+        field_problem = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
+        raise CorruptionError(f"{source}: field {name} is corrupt ({field_problem})") from None
     except ValueError as e:
-        why = f" ({e})" if isinstance(e, JsonLimitError) else ""
+        exceeded_limit = f" ({e})" if isinstance(e, JsonLimitError) else ""
         raise CorruptionError(
-            f"{source}: not readable as JSON{why}; the report is corrupt"
+            f"{source}: not readable as JSON{exceeded_limit}; the report is corrupt"
         ) from None
     return wanted(**found)
 
@@ -143,9 +143,10 @@ def read_struct(
 def _read_in_one_pass(
     data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
 ) -> _T | None:
-    """Parse a short JSON document into a struct in one pass, or return None if it is invalid.
+    """Parse a short JSON document into the msgspec struct `wanted`; return None if it is invalid.
 
-    This is five times faster than parsing it field by field.
+    This is the fast path of `read_struct`, which describes the arguments. It is five times faster
+    than parsing field by field, but cannot say which field is invalid.
     """
     try:
         document = loads(data)

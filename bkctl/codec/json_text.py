@@ -84,17 +84,16 @@ class RawList:
         self._ends.append(len(self._written))
 
     def clear(self) -> None:
-        """Remove all entries."""
         self._written.clear()
         del self._ends[:]
 
     @property
     def size(self) -> int:
-        """The total size of the entries in bytes."""
+        """The total length in bytes of the JSON text of this list's entries."""
         return len(self._written)
 
     def values(self) -> Iterator[object]:
-        """Parse and yield the entries one at a time."""
+        """Parse each entry of this JSON list, and yield it as a Python value."""
         start = 0
         for end in self._ends:
             yield loads(bytes(self._written[start:end]))

@@ -115,7 +115,11 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
 
 
 def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, bytes, int]]:
-    """Yield (type, payload, end offset) for each record fragment of a WAL or MANIFEST file."""
+    """Yield the type, payload and end offset of each record fragment in a WAL or MANIFEST file.
+
+    RocksDB splits a record into fragments if it does not fit in one 32 KiB block of the file.
+    `number` is the WAL's file number, or None for a MANIFEST.
+    """
     start, rest = 0, iter(blocks)
     for block in rest:
         pos = 0
@@ -137,11 +141,13 @@ def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, b
 
 
 def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, int] | None:
-    """Read the record fragment at `pos` in a block of a RocksDB WAL or MANIFEST file.
+    """Read one record fragment at offset `pos` of a 32 KiB block of a WAL or MANIFEST file.
 
-    Returns the fragment's type, its payload and the position after it. Returns None if the fragment
-    is left over from an earlier use of a recycled WAL file. Raises BrokenLogError if it is corrupt
-    or truncated.
+    Returns the fragment's type, its payload and the offset after it. Raises BrokenLogError if the
+    fragment is corrupt or truncated.
+
+    `number` is the WAL's file number, or None for a MANIFEST. Returns None if the fragment carries
+    a different file number, which happens when RocksDB reuses an old WAL file.
     """
     begin = pos + HEADER_SIZE
     if begin > len(block):
@@ -199,11 +205,11 @@ class Beginning(Enum):
 
 
 def beginning(head: bytes) -> Beginning:
-    """Determine whether a RocksDB log file's first record is absent, valid, truncated or corrupt.
+    """Return whether the first record of a WAL or MANIFEST is absent, valid, truncated or corrupt.
 
-    `head` is the file's first block, or the entire file. This helps to detect a file that was
-    decrypted with the wrong key. A truncated record has no verifiable checksum, so it is judged by
-    its header and sequence number.
+    `head` is the file's first 32 KiB, or the entire file. Callers use the result to recognize a
+    file that was decrypted with the wrong encryption key. A record counts as truncated only if its
+    header and sequence number are plausible.
     """
     if not any(head[:HEADER_SIZE]):
         return Beginning.EMPTY  # or preallocated space that was never written

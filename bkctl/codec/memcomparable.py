@@ -87,5 +87,5 @@ def _diagnose(encoded_key: bytes) -> CorruptionError:
     return _invalid_key_error(encoded_key, "the last group is missing")
 
 
-def _invalid_key_error(encoded_key: bytes, what: str) -> CorruptionError:
-    return CorruptionError(f"{encoded_key.hex().upper()} is not a memcomparable key: {what}")
+def _invalid_key_error(encoded_key: bytes, defect: str) -> CorruptionError:
+    return CorruptionError(f"{encoded_key.hex().upper()} is not a memcomparable key: {defect}")

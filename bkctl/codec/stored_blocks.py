@@ -35,23 +35,21 @@ class StoredBlock(Struct, frozen=True, gc=False):
 
     @property
     def view(self) -> memoryview:
-        """The block's bytes, without copying."""
+        """Return the on-disk bytes of this SST block, without copying them."""
         return self.buffer[self.start : self.stop]
 
 
 class StoredBlocks(Struct, frozen=True):
-    """The encoded SST data blocks from which a batch of key-value records was read.
+    """The on-disk SST data blocks from which a batch of key-value records was read.
 
-    They are kept so that a writer can copy unchanged blocks instead of encoding their records
-    again.
-
-      blocks  the blocks, in record order
-      firsts  for each block, the position of its first record in the batch
+    An SST writer can copy these blocks to its output instead of encoding their records again.
+      blocks  the SST blocks, in the order of their records
+      firsts  for each block, the index in the batch of the block's first record
       counts  for each block, its number of records
 
-    A batch can be cut anywhere, so the first block may start before the batch (at a negative
-    position) and the last may end after it. A block is omitted if any of its records within the
-    batch was removed, or if other records were inserted among them.
+    A batch may begin or end in the middle of a block, so `firsts[0]` can be negative. A block is
+    not listed if the batch has since lost one of the block's records, or gained a record between
+    them.
     """
 
     blocks: Sequence[StoredBlock]
@@ -59,10 +57,10 @@ class StoredBlocks(Struct, frozen=True):
     counts: _I64
 
     def slice(self, start: int, stop: int) -> StoredBlocks | None:
-        """Return the SST blocks that contain any of the batch's records `[start, stop)`.
+        """Return the SST blocks for the sub-batch `records[start:stop]`, or None if it has none.
 
-        Record positions in the result are relative to `start`. Returns None if there is no such
-        block.
+        A block is included if any of its records is in the sub-batch. The result counts record
+        indices from `start`.
         """
         first = int(np.searchsorted(self.firsts + self.counts, start, side="right"))
         last = int(np.searchsorted(self.firsts, stop))
@@ -72,10 +70,10 @@ class StoredBlocks(Struct, frozen=True):
         return StoredBlocks(self.blocks[first:last], firsts, self.counts[first:last])
 
     def thinned(self, index: _I64, total: int) -> StoredBlocks | None:
-        """Return the SST blocks that lose no record when the record batch is filtered.
+        """Return the SST blocks that can still be copied after records are dropped from the batch.
 
-        `index` holds the ascending positions of the records that are kept, and `total` is the
-        number of records before filtering. Returns None if every block loses a record.
+        These are the blocks that lose no record; the result is None if there are none. The batch
+        had `total` records, and `index` lists the indices of the remaining ones in ascending order.
         """
         inside: _I64 = np.maximum(self.firsts, 0)
         ends = np.minimum(self.firsts + self.counts, total)
@@ -84,12 +82,14 @@ class StoredBlocks(Struct, frozen=True):
         return self._select(is_intact, firsts - (inside - self.firsts))
 
     def spread(self, places: _I64) -> StoredBlocks | None:
-        """Update the positions of the SST blocks after their records are merged with other records.
+        """Return the SST blocks that can still be copied after this batch is merged with another.
 
-        `places[i]` is the position of record `i` after the merge. The result has only the blocks
-        whose records are still adjacent, or is None if there are none. A block that is only partly
-        in this batch is omitted too, because other records might be merged into the rest of it.
+        `places[i]` is the index of this batch's record `i` in the merged batch. A block can be
+        copied if all its records are in this batch and no other record lands between them. Returns
+        None if there is no such block.
         """
+        # A block that is only partly in this batch is dropped, because other records might be
+        # merged into the rest of it.
         ends = self.firsts + self.counts
         is_inside = (self.firsts >= 0) & (ends <= len(places))
         firsts = places[np.where(is_inside, self.firsts, 0)]
@@ -98,9 +98,9 @@ class StoredBlocks(Struct, frozen=True):
         return None if spread is None else _in_order(spread.blocks, spread.firsts, spread.counts)
 
     def _select(self, chosen: npt.NDArray[np.bool_], firsts: _I64) -> StoredBlocks | None:
-        """Return the blocks for which `chosen` is true, or None if there are none.
+        """Keep each SST block `i` for which `chosen[i]` is true; return None if none is left.
 
-        `firsts` holds the new position of each block's first record.
+        `firsts[i]` becomes the index of block `i`'s first record in the batch of records.
         """
         if chosen.all():
             return StoredBlocks(self.blocks, firsts, self.counts)
@@ -112,9 +112,10 @@ class StoredBlocks(Struct, frozen=True):
 
 
 def combine_blocks(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
-    """Merge several lists of SST blocks of one record batch into one list, in record order.
+    """Combine several StoredBlocks that describe different records of the same batch into one.
 
-    Returns None if every list is None.
+    The SST blocks in the result are sorted by their first record. Entries of `parts` that are None
+    are skipped, and the result is None if nothing remains.
     """
     present = [part for part in parts if part is not None]
     if len(present) < 2:

@@ -97,8 +97,8 @@ class ByteStream:
         piece = self._read_at(self._read, wanted) if wanted > 0 else b""
         if len(piece) < wanted:
             raise CorruptionError(
-                f"the data is truncated: reading {wanted} bytes at offset {self._read} "
-                f"returned only {len(piece)}"
+                f"the data is truncated: reading {wanted} bytes at offset {self._read} returned "
+                f"only {len(piece)} bytes"
             )
         self._on_chunk(piece)
         self._read += len(piece)

@@ -59,10 +59,10 @@ def gather(data: U8, offsets: I64, size: int) -> U8:
 
 @lru_cache(16)
 def prefix_masks(width: int) -> Callable[[npt.NDArray[Any]], U8]:
-    """Return a function that builds byte masks which keep only a prefix of a `width`-byte row.
+    """Return a function that turns an array of lengths into a matrix of byte masks.
 
-    The function takes an array of prefix lengths. For each length, it returns a row with that many
-    0xFF bytes, followed by zeros.
+    Each mask has `width` bytes, and ANDing with it keeps only a prefix of the given length. For
+    example, `prefix_masks(3)` turns the lengths [1, 2] into the rows FF 00 00 and FF FF 00.
     """
     keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
     if width > _NARROW:
@@ -109,14 +109,15 @@ class ByteStrings:
     """A batch of byte strings that share one NumPy buffer, so they can be processed together.
 
     String `i` is `data[starts[i] : starts[i] + lengths[i]]`. The strings may overlap and be in any
-    order in `data`. These attributes are None if they are unknown or do not apply:
+    order in `data`.
 
-      width    the length that all strings have
-      common   each string's common prefix length with its predecessor; it may be larger if the
-               shorter string is a prefix of the other, and the first entry is meaningless
-      stride   the constant distance between the starts of consecutive strings
-      blocks   for record values that are still paired with the keys they were read with, the
-               stored blocks that contain these records
+    The following attributes only speed up some operations, and may be None:
+      width   the length of the strings, if all are equally long
+      stride  the distance from one string's start to the next, if it is constant
+      common  `common[i]` is the number of leading bytes that strings `i - 1` and `i` share.
+              It may be too large if one is a prefix of the other. `common[0]` is meaningless.
+      blocks  the SST data blocks that the strings were read from. It is set only for the
+              values of key-value records whose keys have not been changed.
     """
 
     __slots__ = ("blocks", "common", "data", "lengths", "starts", "stride", "width")
@@ -130,11 +131,9 @@ class ByteStrings:
         common: I64 | None = None,
         stride: int | None = None,
     ) -> None:
-        """Create a batch in which string `i` is the `lengths[i]` bytes at `starts[i]` of `data`.
+        """Create a batch in which string `i` is `data[starts[i] : starts[i] + lengths[i]]`.
 
-        `width`, `common` and `stride` are optional facts that speed up later operations; the class
-        docstring describes them. Passing `width`, the length that all strings have, also skips the
-        check for equal lengths.
+        See the class docstring for the optional arguments. `width` is computed if it is omitted.
         """
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
@@ -159,10 +158,10 @@ class ByteStrings:
 
     @classmethod
     def joined(cls, pieces: Sequence[ByteStrings]) -> ByteStrings:
-        """Concatenate non-empty batches into one batch with a single buffer.
+        """Concatenate several non-empty batches of byte strings into one batch.
 
-        If the batches use different buffers, the byte ranges that they span are copied. Common
-        prefix lengths are preserved.
+        The bytes are copied only if the batches use different buffers. The result has the `common`
+        attribute (shared prefix lengths) if every input batch has it.
         """
         if len(pieces) == 1:
             return pieces[0]
@@ -195,15 +194,14 @@ class ByteStrings:
         return sliced
 
     def take(self, index: I64 | Mask | builtins.slice) -> ByteStrings:
-        """Return the strings at the positions in `index`, sharing this batch's buffer."""
+        """Return a batch of the byte strings that `index` selects, without copying them."""
         return ByteStrings(self.data, self.starts[index], self.lengths[index], self.width)
 
     def thinned(self, index: I64) -> ByteStrings:
-        """Return a new batch with only the strings at the positions in `index`, which must ascend.
+        """Return a new batch of the byte strings at the ascending positions `index`.
 
-        The new batch keeps track of the prefix length that neighbouring strings share, and of the
-        SST blocks that they came from. The prefix lengths are correct only if the strings are
-        sorted.
+        Unlike `take`, this method carries the attributes `common` and `blocks` over to the new
+        batch. `common` is correct only if the strings are sorted.
         """
         taken = self.take(index)
         if self.blocks is not None:
@@ -227,7 +225,10 @@ class ByteStrings:
         return ByteStrings(self.data, starts, lengths, width, common, self.stride)
 
     def rows(self) -> U8:
-        """Return equal-length strings as the rows of a matrix, which must not be modified."""
+        """Return a byte matrix with one string per row, which the caller must not modify.
+
+        Raises ValueError unless all strings in the batch have the same length.
+        """
         if self.width is None:
             if len(self):
                 raise ValueError(
@@ -266,10 +267,10 @@ class ByteStrings:
         return gather(self.data, self.starts + self.lengths - size, size)
 
     def words(self, skipped: int, order: str = "<") -> U64:
-        """Read 8 bytes at offset `skipped` of each string, and return them as a uint64 array.
+        """Read one 8-byte integer from each byte string, and return them all as a uint64 array.
 
-        A negative offset counts from the string's end. `order` is "<" for little-endian or ">" for
-        big-endian.
+        The integer starts at offset `skipped` of the string; -8 selects the last 8 bytes. `order`
+        is "<" for little-endian or ">" for big-endian.
         """
         if self.stride is not None and self.width is not None and len(self):
             rows = self._part(self.stride, skipped % self.width, 8)
@@ -279,17 +280,20 @@ class ByteStrings:
         return rows.view(f"{order}u8")[:, 0].astype(np.uint64)
 
     def _part(self, stride: int, skipped: int, size: int) -> U8:
-        """Return a read-only view of `size` bytes of each string, starting at offset `skipped`."""
+        """Return a read-only matrix whose row `i` is `string_i[skipped : skipped + size]`.
+
+        The strings must start `stride` bytes apart in the buffer. Nothing is copied.
+        """
         first, shape = int(self.starts[0]) + skipped, (len(self), size)
         rows: U8 = np.ndarray(shape, np.uint8, self.data, first, (stride, 1))
         rows.flags.writeable = False
         return rows
 
     def packed(self) -> ByteStrings:
-        """Return the batch with its strings copied next to each other into a new buffer.
+        """Return a batch of the same byte strings that is faster to view as a matrix.
 
-        The batch is returned unchanged if its strings differ in length or are already evenly
-        spaced.
+        Strings of equal length that are scattered over the buffer are copied next to each other.
+        Any other batch is returned unchanged.
         """
         width = self.width
         if self.stride is not None or not width or not len(self):
@@ -366,11 +370,14 @@ class ByteStrings:
         )
 
     def shorter(self) -> I64 | int:
-        """For each pair of adjacent strings in the batch, return the length of the shorter one."""
+        """Return an array whose element `i` is `min(len(self[i]), len(self[i + 1]))`.
+
+        If all strings have the same length, that one number is returned instead.
+        """
         return np.minimum(self.lengths[1:], self.lengths[:-1]) if self.width is None else self.width
 
     def ascends(self) -> Mask:
-        """Return, for each string after the first, whether it is greater than its predecessor."""
+        """Return a boolean array whose element `i` says whether `self[i] < self[i + 1]`."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
         ascends: Mask
@@ -389,9 +396,10 @@ class ByteStrings:
         return ascends
 
     def differs_from_previous(self, previous: bytes | None) -> Mask:
-        """Return, for each string, whether it differs from the string before it.
+        """Return a boolean array that marks each byte string that differs from the one before it.
 
-        The first string is compared with `previous`.
+        The first string is compared with `previous`, such as the last string of the preceding
+        batch.
         """
         differs = np.empty(len(self), np.bool_)
         if len(self):
@@ -400,7 +408,7 @@ class ByteStrings:
         return differs
 
     def differs(self) -> Mask:
-        """Return, for each string after the first, whether it differs from its predecessor."""
+        """Return a boolean array whose element `i` says whether `self[i] != self[i + 1]`."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
         differs: Mask
@@ -414,10 +422,9 @@ class ByteStrings:
         return differs
 
     def scalars(self) -> npt.NDArray[np.bytes_]:
-        """Return the strings as a NumPy array of fixed-width, zero-padded bytes, for fast
-        comparison.
+        """Return the byte strings as a NumPy array of dtype `S`, which NumPy can compare quickly.
 
-        At least one string must be non-empty.
+        Shorter strings are padded with zeros. At least one string must be non-empty.
         """
         if self.stride is None or self.width is None:
             return as_scalars(self.padded(), "S")
@@ -503,11 +510,14 @@ def every(data: U8, size: int) -> npt.NDArray[np.void]:
 
 
 def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int, int | None]]:
-    """Split a batch of byte strings into groups of similar length, for vectorized processing.
+    """Split a batch of byte strings into groups of similar length, for processing with NumPy.
 
-    Yields a tuple for each group: the indices of its strings, a minimum length and a maximum
-    length. The maximum is less than twice the minimum. The maximum is None if the strings are so
-    long or so few that they are best handled one by one. Empty strings are omitted.
+    Yields `(indices, shortest, longest)` for each group. `indices` selects the group's strings, and
+    the other two values are bounds on their lengths, with `longest < 2 * shortest`. Empty strings
+    are in no group.
+
+    `longest` is None to tell the caller to use a plain loop, which is faster for very long or very
+    few strings.
     """
     if strings.width is not None:
         if strings.width and len(strings):

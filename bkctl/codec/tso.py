@@ -135,8 +135,8 @@ def _parse_integer(text: str) -> int:
         raise UsageError(f"{_quote_input(text)} is too large for a TSO, which is at most {MAX_TSO}")
     for digits, unit in _UNIX_UNITS.items():
         if ts // 10**digits in _UNIX_TIMES:
-            meant = format_ts(compose(ts * 1000 // 10**digits))
-            raise UsageError(f"{text} is a Unix time in {unit}, not a TSO; write {meant}")
+            formatted_time = format_ts(compose(ts * 1000 // 10**digits))
+            raise UsageError(f"{text} is a Unix time in {unit}, not a TSO; write {formatted_time}")
     return ts
 
 

@@ -113,9 +113,10 @@ class ObjectInfo(Struct, frozen=True):
 
 
 def failure(url: str, name: str, what: str, check: str) -> StorageError:
-    """Build a StorageError with the message "URL: NAME: WHAT; CHECK".
+    """Build a StorageError that says what went wrong with the object `name` in the storage `url`.
 
-    `name` is the object's name, `what` is the problem, and `check` is the remedy.
+    `what` describes the problem, such as "cannot be read". `check` advises the user, such as "check
+    the network".
     """
     return StorageError(_line(url, name, what, check))
 
@@ -325,10 +326,10 @@ class Storage(ABC):
         """Open an object for reading at any offset. Raises NotFoundError."""
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
-        """Open an object for reading at any offset, when the caller will read its end first.
+        """Open an object like `open`, with a hint that its last `length` bytes will be read first.
 
-        The last `length` bytes are prefetched if that needs no extra request. `size` is the
-        object's expected size, or 0 if it is unknown.
+        A cloud storage can then fetch those bytes in the request that opens the object. `size` is
+        the object's expected size, or 0 if it is unknown.
         """
         del length, size
         return self.open(name)

@@ -43,9 +43,10 @@ class FolderMaker:
         self._durable: set[tuple[int, int]] = set()
 
     def open_child(self, parent: int, name: str, mode: int = FOLDER_MODE) -> int:
-        """Open the subdirectory `name` of `parent`, creating it if necessary.
+        """Open the subdirectory `name`, creating it if necessary, and return its file descriptor.
 
-        `parent` is synced to disk, so that the subdirectory survives a crash.
+        `parent` is the file descriptor of the containing directory. That directory is synced to
+        disk, so that a new subdirectory is not lost if the machine loses power.
         """
         was_created = False
         with suppress(FileExistsError):

@@ -101,7 +101,7 @@ class LocalStorage(Storage):
         return _info(name, status) if stat.S_ISREG(status.st_mode) else None
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """Yield the objects under `prefix`; the whole tree is read before the first is yielded."""
+        """Yield the files under the directory `prefix`, sorted by name, after scanning them all."""
         folder = folder_parts(prefix)
         with self._reporting("cannot be listed", prefix):
             # Sort by full name: "a-b/x" comes before "a/x", which a directory walk would not
@@ -412,7 +412,8 @@ class LocalReader(RandomReader):
     def read_at(self, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
             raise ValueError(
-                f"cannot read {length} bytes at offset {offset}: neither may be negative"
+                f"cannot read {length} bytes at offset {offset}: check the length and the offset; "
+                "neither may be negative"
             )
         length = min(length, max(self._size - offset, 0))
         pieces = []

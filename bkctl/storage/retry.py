@@ -86,7 +86,10 @@ class RetryStorage(WrappedStorage):
         self.has_answered = False
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Run one call of the inner storage, retrying transient errors until the deadline."""
+        """Run the storage operation `attempt`, and retry it after each TransientError.
+
+        Raises StorageError when the retry policy's deadline leaves no time for another attempt.
+        """
         tries = _Tries(self, operation)
         while True:
             try:
@@ -117,11 +120,11 @@ class RetryStorage(WrappedStorage):
                 return
 
     def create(self, name: str, data: bytes) -> None:
-        """Create an object unless it already exists.
+        """Create an object, retrying transient errors; raise AlreadyExistsError if it exists.
 
-        If an attempt fails with an unknown outcome and the retry finds an object with the same
-        content, the call succeeds. Callers that compete for a name must therefore write different
-        content.
+        An attempt may succeed although its response is lost. A retry therefore reports success if
+        the object already contains `data`. Two writers that race to create the same object must
+        pass different `data`, or both could be told that they won.
         """
         self._create(name, data, self._inner.create)
 
@@ -149,10 +152,10 @@ class RetryStorage(WrappedStorage):
         self.call("create", attempt)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Replace or remove an object if it has the expected content.
+        """Replace an object's content `old` with `new`, or delete the object if `new` is None.
 
-        If an attempt fails with an unknown outcome and the retry finds the intended result, the
-        call succeeds.
+        Transient errors are retried. An attempt may succeed although its response is lost, so a
+        retry reports success if it finds that the change has already been made.
         """
         is_ambiguous = False
 

@@ -44,9 +44,10 @@ class StoredObject:
         return self._stream
 
     def part(self, start: int, end: int) -> ByteStream:
-        """Return a separate stream that reads the bytes `[start, end)` of the object.
+        """Return a new stream over the bytes `[start, end)` of the object.
 
-        These reads do not count towards the object's SHA-256.
+        Reading from it does not affect the main stream or the SHA-256 that the main stream
+        computes.
         """
         return ByteStream(self._read_once, start, end)
 
@@ -113,7 +114,11 @@ class _Checked:
         return data
 
     def compare(self, storage: Storage, name: str) -> None:
-        """Raise StorageError if the object was read completely and its checksum does not match."""
+        """Verify the CRC-32C of the downloaded bytes against the storage service's checksum.
+
+        Raises StorageError if they differ. Does nothing if only part of the object was read, or if
+        the service has no checksum.
+        """
         known = self._reader.crc32c
         if known is not None and self._summed == self._reader.size and self._crc32c != known:
             what = "was corrupted during download (checksum mismatch)"

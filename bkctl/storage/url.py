@@ -230,9 +230,10 @@ class OpenedStorage:
         self._storage: Storage | None = None
 
     def get(self, spec: StorageSpec) -> Storage:
-        """Return an open storage for `spec`, reusing the cached one if it has the same `spec`.
+        """Return an open Storage for the parsed storage URL `spec`.
 
-        A cached storage for a different `spec` is closed first.
+        The Storage from the previous call is reused if `spec` is unchanged, and is closed
+        otherwise.
         """
         if self._storage is None or self._spec != spec:
             if self._storage is not None:
@@ -328,10 +329,10 @@ def _cloud(
     return StorageSpec(scheme, bucket=bucket, prefix=prefix, options=options)
 
 
-def _refusal(url: str, why: str) -> UsageError:
+def _refusal(url: str, what_is_wrong: str) -> UsageError:
     # A malformed URL may have a secret anywhere, so omit the query and mask possible userinfo.
     masked_url = re.split(r"[?#]", _mask_userinfo(url), maxsplit=1)[0]
-    return UsageError(f"storage URL {masked_url!a} {why}")
+    return UsageError(f"storage URL {masked_url!a} {what_is_wrong}")
 
 
 def _mask_userinfo(url: str) -> str:

@@ -54,10 +54,11 @@ def _check_fields(message: Message) -> None:
                 FieldDescriptor.CPPTYPE_STRING,
                 FieldDescriptor.CPPTYPE_MESSAGE,
             )
-            what = "is not a number" if is_number else "is a number"
+            mismatch = "is not a number" if is_number else "is a number"
+            message_type, field_name = message.DESCRIPTOR.name.lower(), known.name
             raise CorruptionError(
                 "the data is corrupt: a protobuf field has the wrong type: "
-                f"{message.DESCRIPTOR.name.lower()} {known.name} {what}"
+                f"{message_type} {field_name} {mismatch}"
             )
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.GetOptions().map_entry:

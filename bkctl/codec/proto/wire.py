@@ -42,7 +42,7 @@ class Field(Struct, frozen=True):
 
     @property
     def number(self) -> int:
-        """The field's number in its message."""
+        """The protobuf field number, such as 3 for `bytes key = 3`."""
         return self.key >> 3
 
     @property

@@ -165,11 +165,8 @@ class CloudStorage(Storage):
         self._put(name, data, exclusive=True)
 
     def _check_once(self) -> None:
-        """Check, on the first call only, that the bucket's settings allow bkctl to write backups.
-
-        Every writer reaches this check, because it starts by creating or taking over a repository
-        lock.
-        """
+        """Check that the bucket's settings allow bkctl to write backups, unless already checked."""
+        # Every writer gets here, because it starts by creating or taking over a repository lock.
         if not self._is_checked:
             self._check_place()
             self._is_checked = True
@@ -251,8 +248,10 @@ class CloudStorage(Storage):
         self._uploads.pop(name, None)
 
     def _get_or_start_upload(self, name: str, identity: Identity) -> UnfinishedUpload:
-        """Return the saved state of an interrupted upload of the same file, or
-        create a new state.
+        """Return the record that tracks the upload of a local file to the object `name`.
+
+        The record of an interrupted upload is reused if `identity` shows that the local file has
+        not changed. Otherwise that upload is aborted and a new record is created.
         """
         unfinished = self._uploads.get(name)
         if unfinished is not None and unfinished.identity != identity:
@@ -335,10 +334,10 @@ class CloudStorage(Storage):
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
     ) -> Iterator[ListingPage]:
-        """List the bucket's object keys that begin with `folder`, and yield them in sorted pages.
+        """List the objects whose full names in the bucket begin with `folder`, in sorted pages.
 
-        The listing starts at the key `start`, which may or may not be included. `prefix` is used
-        only in error messages.
+        Names that sort before `start` are skipped; each service decides whether `start` itself is
+        listed. `prefix` is the directory name to show in error messages.
         """
 
     @abstractmethod
@@ -350,11 +349,13 @@ class CloudStorage(Storage):
         """
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
-        """Return an object's metadata and its last `length` bytes (or all of it) in one request.
+        """Fetch an object's metadata and its last `length` bytes with a single request.
 
-        `size` is the expected size, or 0 if unknown. If the actual size differs, fewer bytes or
-        none may be returned. A complete read is verified against the checksum. Returns None if the
-        response does not contain the metadata. Raises NotFoundError.
+        Returns None if the metadata cannot be obtained this way. Raises NotFoundError if the object
+        does not exist.
+
+        `size` is the object's expected size, or 0 if it is unknown. If `size` is wrong, fewer bytes
+        or none may be returned. If the bytes are the entire object, its checksum is verified.
         """
         del name, length, size
         return None
@@ -485,7 +486,8 @@ class CloudReader(RandomReader):
     def read_at(self, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
             raise ValueError(
-                f"cannot read {length} bytes at offset {offset}: neither may be negative"
+                f"cannot read {length} bytes at offset {offset}: check the length and the offset; "
+                "neither may be negative"
             )
         length = min(length, max(self._stored.size - offset, 0))
         if length == 0:

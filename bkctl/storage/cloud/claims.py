@@ -41,7 +41,7 @@ class ClaimObjects(Protocol):
         """Write an empty marker object, which tells other writers that a write is in progress."""
 
     def marks(self, prefix: str) -> list[tuple[str, float]]:
-        """Return the name and Unix write time of each object whose name begins with `prefix`."""
+        """List the marker objects whose names begin with `prefix`, as (name, Unix write time)."""
 
     def remove_mark(self, name: str) -> None:
         """Delete the marker object `name` if it exists."""
@@ -51,11 +51,13 @@ class ClaimObjects(Protocol):
 def exclusive_claim(
     marks: ClaimObjects, name: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[Callable[[], None]]:
-    """Get exclusive write access to the object `name` for the duration of a `with` block.
+    """Lock the object `name` against other writers for the duration of a `with` statement.
 
-    Access is claimed by writing a marker object that other writers can see. The block receives a
-    function to call just before writing, which checks that the claim has not expired.
-    TransientError is raised if another writer has a claim or this claim has expired.
+    The lock is a marker object in the bucket, and it expires after a while. Raises TransientError
+    if another writer holds the lock.
+
+    Yields a function that the caller must call just before writing. That function raises
+    TransientError if the lock has expired.
     """
     check_name(name)
     prefix = f"{TEMPORARY_PREFIX}claim-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"

@@ -34,9 +34,7 @@ class FilePart:
         return self._size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """Read `length` bytes at `offset` within this byte range, or fewer if
-        the range ends first.
-        """
+        """Read up to `length` bytes of this file part; `offset` counts from the part's start."""
         length = min(length, self._size - offset)
         if length <= 0:
             return b""

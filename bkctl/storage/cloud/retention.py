@@ -34,7 +34,7 @@ class Retention(Struct, frozen=True):
     mode: str = GOVERNANCE
 
     def until(self) -> datetime:
-        """Return the time at which a retention period that starts now ends."""
+        """Return the time until which a file written now must be protected from deletion."""
         return datetime.now(timezone.utc) + self.span
 
 

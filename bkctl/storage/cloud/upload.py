@@ -39,7 +39,10 @@ class Upload(Protocol):
         """The file offset at which the next chunk starts."""
 
     def resume(self, file: BinaryIO) -> None:
-        """Set `offset` to the position in the file at which an interrupted upload must continue."""
+        """Prepare to continue an interrupted upload of `file`.
+
+        Afterwards, `self.offset` is the position of the first byte that must still be sent.
+        """
 
     def send(self, part: FilePart) -> None:
         """Upload the next chunk, or as much of it as the service accepts, and advance `offset`."""

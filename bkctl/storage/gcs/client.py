@@ -131,10 +131,11 @@ def _load_credentials_file(path: str, scopes: Sequence[str]) -> Any:
 
 
 class Adapter(HTTPAdapter):
-    """An HTTP adapter that applies the rate limit to request bodies and never retries.
+    """A `requests` transport adapter that rate-limits uploads and never retries.
 
-    `ca` is the file of trusted certificates. It is set here because environment variables would
-    override a session's setting.
+    `take(n)` waits until `n` bytes may be sent. `ca` is the path of the trusted CA certificates.
+    The adapter applies `ca` itself, because `requests` lets environment variables override the
+    certificates that are set on a session.
     """
 
     def __init__(self, take: Callable[[int], None] | None, ca: str) -> None:

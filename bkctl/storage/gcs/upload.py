@@ -63,9 +63,10 @@ class GcsUploadTarget(Protocol):
         """Build the error for a request that received no complete response."""
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """Check whether an upload that GCS rejected had already succeeded in an earlier attempt.
+        """Treat a rejected upload as successful if the object `name` already has the right content.
 
-        Raises StorageError unless the stored object has this size and checksum.
+        This happens when an earlier attempt succeeded but its response was lost. Raises
+        StorageError unless the stored object has the given `size` and the CRC-32C `crc`.
         """
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:

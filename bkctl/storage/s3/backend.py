@@ -98,7 +98,7 @@ class _Throttle:
 
 
 class _NoConditionsError(Exception):
-    """The service does not support conditional writes."""
+    """The S3 service rejects headers such as `If-None-Match` that make a write conditional."""
 
 
 class S3Storage(CloudStorage):
@@ -227,9 +227,10 @@ class S3Storage(CloudStorage):
         return stored, data
 
     def _fetch(self, name: str, **which: str) -> tuple[Mapping[str, Any], bytes]:
-        """Send a GetObject request for a byte range, and return the response and the bytes.
+        """Download part of an S3 object, and return the GetObject response and the bytes.
 
-        Both are empty if the range is outside the object.
+        `which` holds extra GetObject arguments, such as `Range`. Returns `({}, b"")` if the
+        requested byte range is outside the object.
         """
         key = self._key(name)
         with self.reporting(name, "cannot be read"):

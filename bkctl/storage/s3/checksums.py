@@ -29,10 +29,11 @@ class SentChecksums:
         return self.are_crc32c, self._are_md5
 
     def send(self, data: bytes, send: Callable[..., Any], **arguments: Any) -> Mapping[str, Any]:
-        """Call the client method `send` with `data` and its checksums, and return the response.
+        """Upload `data` to S3 with checksum headers added, and return the response.
 
-        Retries with other checksum headers if the service asks for them. Other client exceptions
-        propagate.
+        `send` is the boto3 method to call, such as `put_object`. If the service demands a different
+        kind of checksum, the upload is repeated with that kind. Any other error is raised
+        unchanged.
         """
         sums: dict[str, Any] = {}
         sent_as = self._state

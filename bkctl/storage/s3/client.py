@@ -106,10 +106,10 @@ def _add_md5(params: dict[str, Any], **_: object) -> None:
 
 
 def _take_redirects_as_answers(params: dict[str, Any], **_: object) -> None:
-    """Stop botocore from following a redirect of the request that looks up a bucket's region.
+    """Prevent an endless redirect loop in botocore by not following redirects of HeadBucket.
 
-    botocore sends this request (HeadBucket) after any redirect. If the endpoint redirects every
-    request, that would loop forever.
+    After any redirect, botocore sends a HeadBucket request to find the bucket's AWS region. If that
+    request is redirected too, botocore would send another one, and so on.
     """
     params["context"].setdefault("s3_redirect", {})["redirected"] = True
 

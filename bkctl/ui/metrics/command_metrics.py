@@ -78,9 +78,10 @@ class CommandMetrics(Listener):
         return render_accumulated(self._registry, before, self._exposed_name, self._is_kept)
 
     def _usable(self, before: Samples) -> Samples:
-        """Return the previous run's metric values that this run can add to.
+        """Return the metric values `before`, from the previous run, without outdated histograms.
 
-        A histogram is left out if its buckets have changed since that run.
+        A histogram is outdated if its bucket boundaries have changed, because new observations
+        cannot be added to its counts.
         """
         usable = dict(before)
         for family in self._families:
@@ -99,10 +100,10 @@ class CommandMetrics(Listener):
                 yield dict(labels)
 
     def _exposed_name(self, family: str) -> str:
-        """Return the name under which a counter is written to the metrics file.
+        """Return the name that the Prometheus counter `family` has in the metrics file.
 
-        The name ends in `_total`, except for counters that are named after a TiKV metric without
-        it.
+        This is normally `family` plus `_total`. Counters that copy the name of a TiKV metric get no
+        suffix.
         """
         return family if family.removeprefix(self.prefix) in self._names else f"{family}_total"
 

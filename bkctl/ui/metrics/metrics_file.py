@@ -77,10 +77,10 @@ def read_samples(path: Path) -> Samples:
 
 
 def read_other_commands_series(path: Path, prefix: str) -> bytes:
-    """Return the lines of the metrics file that other bkctl commands wrote.
+    """Return the lines that other bkctl commands wrote to the shared Prometheus metrics file.
 
-    `prefix` starts the names of this command's own metrics. Call this only after `read_samples` has
-    validated the file.
+    These are the `bkctl_` metrics whose names do not start with `prefix`, the current command's
+    prefix. The file is not validated here, so call `read_samples` first.
     """
     try:
         with open(path, "rb") as file:
@@ -106,13 +106,14 @@ def render_accumulated(
     exposed_name: Callable[[str], str],
     is_kept: Callable[[str], bool],
 ) -> bytes:
-    """Render a command's metrics in Prometheus text format, continuing from its last execution.
+    """Return a command's metrics in Prometheus text format, as totals over all its runs.
 
-    run           the metrics that were collected during this execution
-    before        the values in the existing metrics file, which are added to counters and
-                  histograms
-    exposed_name  maps a counter's name to the name under which it is written
-    is_kept       returns true for the name of a gauge that keeps its value from `before`, if any
+    run           the metrics that were collected during this run
+    before        the values that earlier runs left in the metrics file; they are added to
+                  this run's counters and histograms
+    exposed_name  a function that returns a counter's name in the metrics file
+    is_kept       a function that says, given a gauge's name, whether to keep the gauge's
+                  old value from `before`
     """
     registry = CollectorRegistry()
     registry.register(_Continued(run, before, exposed_name, is_kept))

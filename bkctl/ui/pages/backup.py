@@ -88,7 +88,7 @@ def _chain(details: BackupDetails) -> str:
 
 
 def _speed(details: BackupDetails) -> Iterator[str]:
-    """Yield the HTML for the throughput chart and the list of the slowest ranges."""
+    """Yield the HTML for a backup's throughput chart and for its slowest key ranges."""
     pace = details.report.pace if details.report is not None else None
     if pace is None:
         if details.summary.is_complete:
@@ -152,10 +152,10 @@ def _regions(details: BackupDetails) -> Iterator[str]:
 
 
 def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
-    """Yield the rows of a bar chart that compares the backup sizes of column families or Regions.
+    """Yield one bar per column family or Region, for a chart of how much space each takes.
 
-    Each entry of `groups` becomes one row. It holds the row's label, a note, and the size and
-    record count to show.
+    Each entry of `groups` is a tuple: the bar's label, the small text below the label, and the
+    totals (size and record count) of that column family or Region in the backup.
     """
     most = max((totals.size for _, _, totals in groups), default=0) or 1
     for name, note, totals in groups:

@@ -115,11 +115,13 @@ def _plan_columns(
     chosen: dict[int, tuple[int, str]] | None,
     above: Sequence[TextColumn],
 ) -> list[TextColumn]:
-    """Build the text table's columns for one batch of a backup plan's key ranges.
+    """Build the columns of the text table that lists a backup plan's key ranges.
 
-    A long plan is printed in batches. `above` holds the previous batch's columns, and the new
-    columns are at least as wide. `chosen` maps each Region ID to the store that it is read from and
-    the reason for that choice, or is None to omit both.
+    A long table is printed in several pieces, and this function builds one piece.
+      ranges  the key ranges in this piece
+      chosen  for each Region ID, the store to read from and why it was selected; pass None
+              if the table should not show stores
+      above   the columns of the previous piece; the new columns are at least as wide
     """
     least = {column.name: column.width for column in above}
 

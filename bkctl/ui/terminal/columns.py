@@ -58,18 +58,18 @@ class TextColumn:
         self._justify = str.ljust if is_left else str.rjust
 
     def head(self) -> str:
-        """Return the column's name, padded to its width."""
+        """Return the heading of this text table column, padded to the column's width."""
         return self._justify(self.name, self.width)
 
     def lines(self) -> Iterable[str]:
-        """Return the main line of text of each cell in this table column, padded to equal width."""
+        """Return the first line of each cell in this text table column, padded to its width."""
         justify, width = self._justify, self.width
         return [justify(line, width) for line in self._lines]
 
     def lines_below(self) -> Iterable[str]:
-        """Return the second line of each cell, padded to the column's width.
+        """Return the optional second line of each cell in this text table column, padded.
 
-        The lines are blank if the column has no second lines.
+        If the cells have only one line, the result has a string of spaces for each cell.
         """
         if self._below is None:
             return repeat(" " * self.width, len(self._lines))

@@ -38,7 +38,7 @@ class LogFormat(str, Enum):
 
 
 class _CurrentLog:
-    """The log settings of this process; `file` is the log file's descriptor."""
+    """This process's log format, and the file descriptor and path of its --log-file, if any."""
 
     format = LogFormat.TEXT
     file: int | None = None
@@ -139,7 +139,10 @@ def _emit(level: str, event: str, message: str, fields: dict[str, object]) -> No
 
 
 def _with_names(message: str) -> str:
-    """Add table names after the keys in a message, if the command has loaded the names."""
+    """Add the TiDB table's name after each hexadecimal row or index key in a log message.
+
+    The message is returned unchanged if the command has not loaded any table names.
+    """
     if not naming.is_known():
         return message
     from bkctl.ui.terminal.keys import with_names

@@ -162,19 +162,18 @@ class Page(Struct, frozen=True):
             sys.stdout.write(line)
 
     def bold(self, text: str) -> str:
-        """Return `text` wrapped in the terminal's codes for bold, or unchanged if styles are off.
+        """Return `text` with the ANSI codes for bold, or unchanged if this Page has no styles.
 
-        Print the returned string soon with this object's `line` method, which escapes all terminal
-        codes except those that were recently created here.
+        Use the result in the next call of `Page.line`. That method escapes any ANSI codes that this
+        Page did not just create.
         """
         return self._style("\x1b[1m", text)
 
     def dim(self, text: str) -> str:
-        """Return `text` wrapped in the terminal's codes for dim text, or unchanged if styles are
-        off.
+        """Return `text` with the ANSI codes for dim text, or unchanged if this Page has no styles.
 
-        Print the returned string soon with this object's `line` method, which escapes all terminal
-        codes except those that were recently created here.
+        Use the result in the next call of `Page.line`. That method escapes any ANSI codes that this
+        Page did not just create.
         """
         return self._style("\x1b[2m", text)
 

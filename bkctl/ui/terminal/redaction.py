@@ -85,7 +85,10 @@ def document(value: _T) -> _T:
 
 
 def rows(columns: Sequence[str], listed: Iterable[Sequence[_T]]) -> Iterable[Sequence[_T]]:
-    """Return rows with keys and table names replaced by `?`, if redaction is on."""
+    """Return the output rows `listed`, with TiKV keys and table names hidden if --redact is on.
+
+    Hidden text becomes `?`. `columns` holds the name of each field of a row.
+    """
     return _hidden_rows(columns, listed) if _Current.is_on else listed
 
 
@@ -97,7 +100,11 @@ def _hidden_rows(
 
 
 def _hidden(name: str, value: Any) -> Any:
-    """Replace the keys and table names in the value of the JSON field `name` with `?`."""
+    """Return a copy of a JSON value in which user data, such as TiKV keys, is replaced by `?`.
+
+    `name` is the name of the JSON field that holds `value`. It determines whether a string is
+    hidden entirely, kept as it is, or searched for keys and table names.
+    """
     if isinstance(value, str):
         if name in _USER_FIELDS:
             return MARK if value else value
