@@ -209,17 +209,20 @@ def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: 
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
-    """Return the first number that the names of the existing export files `files` do not use yet.
+    """Return the number at which a resumed export continues numbering its files.
 
-    Each key range has a number in its file names. A resumed export continues the numbering here, so
-    that it overwrites no files.
+    Export file names contain a key range number. The result is one more than the highest such
+    number in the existing `files`, so that none of them is overwritten.
     """
     numbers = (int(found[1]) for file in files if (found := _NUMBER.search(file.name)))
     return max(numbers, default=-1) + 1
 
 
 def _too_narrow(result: RunResult) -> Wide:
-    """Map each table ID to the IDs of the columns whose values did not fit their Parquet type."""
+    """Return the columns that made an export run fail because a value did not fit the Parquet type.
+
+    The result maps each table ID to column IDs.
+    """
     found: dict[int, set[int]] = {}
     for failure in result.failures:
         if failure.kind == TooNarrowColumnError.kind and not result.cancelled:

@@ -87,9 +87,10 @@ def _from_file(path: Path) -> list[_Rule]:
 
 
 def _parse(text: str, where: str) -> list[_Rule]:
-    """Parse one line of a table filter into a list of one rule.
+    """Parse one line of a table filter, such as `!shop.tmp_*`.
 
-    The list is empty for a comment or an empty line.
+    Return a list with the line's rule, or an empty list for a comment or a blank line. `where`
+    identifies the line in error messages.
     """
     if not text or text.startswith("#"):
         return []

@@ -62,9 +62,9 @@ class TablePart(Struct, frozen=True):
 
     @property
     def end(self) -> bytes:
-        """The exclusive end key of the range that holds these rows or index entries.
+        """An exclusive upper bound for the keys of these rows or index entries.
 
-        The end key itself starts with the same table and index prefix as the keys in the range.
+        The bound is `prefix` with a suffix added, so it still belongs to the same table and index.
         """
         return self.prefix + _HIGHEST
 

@@ -255,10 +255,10 @@ def _hexadecimal(column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
 
 
 def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list[pa.Array | bytes]:
-    """Quote the values of a column: put `before` and `after` around each string in `texts`.
+    """Put the quotes `before` and `after` around each value of a column; write `null` for a NULL.
 
-    A NULL is written as the unquoted text `null`. Return a list of fragments, each either an array
-    with one string per row or constant bytes. Concatenating the fragments gives each row's value.
+    Return the result in pieces for `_concatenate` to join. A piece is either an array with one
+    string per row, or bytes that are the same for every row.
     """
     if not texts.null_count:
         return [before, texts, after]
@@ -267,8 +267,9 @@ def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list
 
 
 def _escaped(texts: pa.Array, escapes: Sequence[tuple[bytes, bytes]]) -> pa.Array:
-    """Escape the strings in `texts`, given `escapes` as pairs of special bytes and their
-    replacement.
+    """Replace the special characters in each string of `texts` with their escape sequences.
+
+    `escapes` has (character, escape sequence) pairs, which are applied in order.
     """
     data = texts.buffers()[2]
     contents = b"" if data is None else memoryview(data).obj

@@ -56,11 +56,10 @@ def with_client_safe_comments(statement: str) -> str:
 
 
 def _commented(opening: str, sql: str) -> str:
-    """Wrap `sql` in an executable SQL comment that starts with `opening`.
+    """Wrap `sql` in a comment that only some servers run; `opening`, such as `/*T!`, selects them.
 
-    If a quoted name in `sql` contains a comment delimiter, return `sql` unwrapped. A server that
-    skips the comment could run the rest of that name as SQL; without the comment, it reports a
-    syntax error instead.
+    Return `sql` unchanged if a quoted identifier in it contains `/*` or `*/`. Such an identifier
+    could end the comment early, which would allow SQL injection.
     """
     return f"{opening} {_with_safe_strings(sql)} */" if fits_in_comment(sql) else sql
 

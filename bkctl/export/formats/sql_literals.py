@@ -24,11 +24,12 @@ def holds_unchecked_bytes(column: Column) -> bool:
 def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
     """Return the SQL to put before and after a JSON literal so that its values keep their types.
 
-    JSON text turns dates, times and binary values into strings. `typed` lists these values of one
-    document. The returned SQL is a JSON_REPLACE call that restores them.
+    Exporting a JSON document as text turns its dates, times and binary values into plain strings.
+    `typed` lists these values. The two returned parts form a `JSON_REPLACE(<literal>, ...)` call
+    that puts the original values back.
 
-    Only TiDB runs this call. It is hidden in comments from Lightning, which reads only literals,
-    and from MariaDB, which stores JSON as text.
+    Both parts are in comments that only TiDB runs, because TiDB Lightning accepts only literals,
+    and MariaDB stores JSON as text.
     """
     if not typed:
         return b"", b""

@@ -163,9 +163,10 @@ def _create(table: ExportedTable, file: str) -> str:
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:
-    """Return a command for `load.sh` that runs `commands` unless `--table` excludes `table`.
+    """Return shell code for the export's `load.sh` script that runs `commands` for one table.
 
-    The commands run in order and stop at the first failure.
+    The code skips the commands if the script's `--table` option does not select `table`. Otherwise
+    it runs them in order, and stops at the first failure.
     """
     return " &&\n  ".join((_command("wanted", table.shown_name), *commands))
 

@@ -30,8 +30,8 @@ def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:
 def _positioning(table: Table, name: str) -> Iterator[str]:
     """Yield the SQL that makes a re-created sequence continue where the original stopped.
 
-    The statements use only values that the sequence can return. MariaDB does not adjust a RESTART
-    WITH value, and rejects one that is out of range.
+    The SQL restarts the sequence only at values that the sequence itself could generate, because
+    MariaDB uses a RESTART WITH value exactly as given, and rejects one that is out of range.
     """
     assert table.sequence is not None
     sequence, last = table.sequence, last_value(table)

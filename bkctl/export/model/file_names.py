@@ -35,10 +35,10 @@ def file_name(database: str, table: str, number: int, file: int, ending: str) ->
 
 
 def stem(*names: str) -> str:
-    """Return the prefix of export file names, such as `shop` or `shop.orders`.
+    """Return the start of the export file names for a database or table, such as `shop.orders`.
 
-    `names` is a database name, optionally followed by a table name. Characters that are unsafe in
-    file names are escaped, and a prefix that is too long is shortened.
+    Pass a database name, or a database name and a table name. Characters that are unsafe in file
+    names are escaped, and a result that is too long is shortened.
     """
     joined = ".".join(map(_file_safe, names))
     if len(joined.encode()) <= _MOST_BYTES:

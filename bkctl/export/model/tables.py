@@ -62,8 +62,10 @@ class ExportedTable(Struct, frozen=True):
 
     @property
     def is_computed(self) -> bool:
-        """Whether the table has only generated columns. Such a table can be
-        exported only as SQL.
+        """Whether every column of the table is a generated column.
+
+        The rows of such a table have no values to export, so only the SQL format can represent
+        them.
         """
         return bool(self.ids) and not data_columns(self.model)
 
@@ -97,12 +99,16 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """Return the table under which a group of keys is exported, or None to skip these keys.
+        """Return the exported table that a group of keys belongs to, or None if they are not
+        exported.
 
-        `part` identifies the rows or one index of a TiDB table, and is None for non-TiDB keys.
-        Indexes and unselected tables are skipped. Non-TiDB keys, and all keys of a source without
-        TiDB schemas, go to the extra table of key-value pairs (`self.pairs`), if the export has
-        one.
+        `part` says which TiDB table or index the keys are from; it is None for keys not written by
+        TiDB.
+
+        - Rows of a selected table belong to that table.
+        - Index entries, and rows of other tables, are not exported.
+        - Keys not written by TiDB belong to `self.pairs`, the optional table of plain key-value
+          pairs. So do all keys if the source has no TiDB schemas.
         """
         if part is None or part.table_id < 0 or not self.has_schemas:
             return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key
@@ -167,11 +173,13 @@ def chosen_tables(
 def _exported(
     info: TableInfo, model: Table, models: Mapping[TableName, Table], check_names: set[str]
 ) -> ExportedTable:
-    """Adapt the table definition `model` for export, and record a warning for each change.
+    """Prepare one table for export: change its definition, `model`, so that it can be loaded again.
 
-    `models` has the definitions of all exported tables, to check foreign keys against.
-    `check_names` has the CHECK constraint names already used in the database. Constraints with
-    these names are renamed, and the final names are added to that set.
+    Foreign keys that could not be loaded are removed, and CHECK constraints get unique names. The
+    result has a warning for each change.
+
+    `models` has the definitions of all exported tables. `check_names` has the CHECK constraint
+    names already used in the database; this table's names are added to it.
     """
     name = info.database.name, info.name
     ids = tuple(each.id for each in model.partitions) or (model.id,)

@@ -77,12 +77,12 @@ class Destination:
     ) -> Iterator[None]:
         """Lock the export directory for this process until the `with` block ends.
 
-        A new export records its options, `settings`, in the directory. With `resumes`, an
-        unfinished export with the same options may be continued. `notify` receives a message about
-        a stale lock.
+        An empty directory starts a new export, whose options, `settings`, are saved there. A
+        directory with an unfinished export is accepted only if `resumes` is set and the saved
+        options are the same. Any other directory raises UsageError.
 
-        Raise UsageError if the directory holds anything else, and RepositoryLockedError if another
-        process is writing to it.
+        Raise RepositoryLockedError if another process is writing to the directory. `notify` is
+        called with a message for the user if a stale lock is found.
         """
         if self.is_started(resumes=resumes):
             self._check_same(settings)
@@ -130,10 +130,10 @@ class Destination:
                 )
 
     def wide(self) -> Wide:
-        """Return, by table ID, the IDs of the columns that need a more permissive Parquet type.
+        """Return the columns that an interrupted export found not to fit their usual Parquet type.
 
-        An earlier attempt at this export saved them after finding values, such as the date
-        0000-00-00, that do not fit the usual type.
+        For example, a DATE column that contains 0000-00-00 must be written as text. The result maps
+        each table ID to column IDs.
         """
         if self.storage.stat(self._named(_WIDE)) is None:
             return {}
@@ -142,11 +142,11 @@ class Destination:
     def keep_finished(
         self, ranges: Sequence[BackupRange], is_raw: bool, wide: Wide
     ) -> list[FinishedRange]:
-        """Prepare to resume the export, and return the key ranges that earlier attempts finished.
+        """Prepare to resume an interrupted export, and return the key ranges that are already done.
 
-        `ranges` are all key ranges to export. The files of unfinished ranges are deleted. `wide`
-        lists, by table ID, the columns that need a more permissive Parquet type, and is saved for
-        later attempts.
+        `ranges` are all key ranges of the export; the files of the unfinished ones are deleted.
+        `wide` maps table IDs to the columns whose values do not fit their usual Parquet type. It is
+        saved in the directory in case the export is interrupted again.
         """
         own = (_RUNNING, _WIDE)
         finished = keep_finished(self.storage, self.backup_dir, ranges, is_raw, others=own)
@@ -180,8 +180,9 @@ class Destination:
         found = {info.name for info in self.backup_dir.list_files()}
         if missing := sorted(wanted - found):
             raise StorageError(
-                f"{self.where}: cannot finalize the export: {missing[0]} is gone. Check "
-                "whether another process deletes files in this directory"
+                f"{self.where}: cannot finalize the export: {missing[0]} is gone, although the "
+                "export wrote this file. Check whether another process deletes files in this "
+                "directory"
             )
         if self._lock is not None:
             self._lock.check()

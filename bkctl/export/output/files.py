@@ -99,7 +99,7 @@ class OutputFile:
         return self.size
 
     def flush(self) -> None:
-        """Do nothing. Writers expect this method, but the file is not read before it is closed."""
+        """Do nothing; this method exists only because writers expect it of a file object."""
 
     def close(self) -> None:
         """Flush and close the file."""
@@ -234,7 +234,7 @@ class _Sink(Protocol):
 
 
 class _Zipped:
-    """Writes a gzip stream to an output file, and leaves that file open when it is closed."""
+    """Compresses data with gzip and writes it to `output`. `close()` does not close `output`."""
 
     def __init__(self, output: OutputFile) -> None:
         self._output, self._stream = output, zlib.compressobj(6, wbits=31)

@@ -146,15 +146,15 @@ class RowFiles:
                 rows = TableRows(table.model, raw_keys.trimmed(RECORD_SIZE, 0), stored)
                 self._write_rows(table, rows)
             except DamagedRowError as e:
-                what = f"{_row_name(table, raw_keys[e.row])}: {e}"
+                row_and_reason = f"{_row_name(table, raw_keys[e.row])}: {e}"
                 if not self._task.skips_damaged:
                     error = CorruptionError(
-                        f"row {what}; this table row cannot be exported; pass --skip-damaged "
-                        "to skip corrupt rows"
+                        f"row {row_and_reason}; this table row cannot be exported; "
+                        "pass --skip-damaged to skip corrupt rows"
                     )
                     error.raw_key = raw_keys[e.row]
                     raise error from None
-                self._damaged.append(what)
+                self._damaged.append(row_and_reason)
                 others = np.delete(np.arange(len(raw_keys)), e.row)
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
             else:
@@ -212,11 +212,10 @@ class RowFiles:
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
-        """Queue a fully written file to be closed and saved to the destination while the scan
-        continues.
+        """Queue a complete export file to be closed and saved to the destination in the background.
 
-        `table` is the file name prefix of the file's table, and `rows` is the number of rows in the
-        file.
+        The file is saved as `name` and has `rows` rows. `table` identifies the table that the rows
+        are from, in the form used in file names, such as `shop.orders`.
         """
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes

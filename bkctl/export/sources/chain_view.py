@@ -86,15 +86,15 @@ class ChainColumns(ColumnScan):
         self._rows = self._records.scan(_without_ts(key), self._end)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """Return None to tell the caller to scan instead: backups do not support point lookups."""
+        """Always return None, which means that `keys` cannot be looked up one by one.
+
+        Unlike a store, a backup can only be scanned.
+        """
         return None
 
 
 def _without_ts(data_key: bytes) -> bytes:
-    """Return a data key without its MVCC timestamp suffix, if it has one.
-
-    Scans of a backup start at such a key, because backup files are split at user keys.
-    """
+    """Return a RocksDB key of TiKV without its MVCC timestamp suffix, if it has one."""
     is_versioned = len(data_key[1:]) % _GROUP == TS_SIZE
     return data_key[:-TS_SIZE] if is_versioned else data_key
 

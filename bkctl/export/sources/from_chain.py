@@ -134,15 +134,17 @@ class ChainContents:
         Raise UsageError instead, unless `--allow-gaps` is set.
         """
         missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.complete_keys
-        lines = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
-        if lines and not self._request.allow_gaps:
-            more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
-            choose = "select other tables with --filter, or " if self.tables.tables else ""
-            raise UsageError(
-                f"{self._spec}: {lines[0]}{more}; {choose}pass --allow-gaps to export the "
-                "available data"
+        gap_messages = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
+        if gap_messages and not self._request.allow_gaps:
+            count_of_others = (
+                f" (and {len(gap_messages) - 1:,} more)" if len(gap_messages) > 1 else ""
             )
-        yield from lines
+            filter_advice = "select other tables with --filter, or " if self.tables.tables else ""
+            raise UsageError(
+                f"{self._spec}: {gap_messages[0]}{count_of_others}; "
+                f"{filter_advice}pass --allow-gaps to export the available data"
+            )
+        yield from gap_messages
 
     @cached_property
     def _sizes(self) -> Sizes:

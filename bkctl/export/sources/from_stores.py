@@ -140,9 +140,9 @@ class StoreContents:
     def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
         """Read the database and table definitions that TiDB keeps in the stores.
 
-        `peek` opens a reader for TiDB's meta keys. If the definitions are unavailable and
-        `may_be_missing` is set, return empty schemas. All keys are then exported as key-value
-        pairs.
+        `peek` is a function that opens a reader for these definitions. If they cannot be read,
+        raise SourceError. With `may_be_missing`, record a warning and return no definitions
+        instead; table rows are then exported as plain keys and values.
         """
         try:
             with peek() as schemas:
@@ -183,10 +183,11 @@ class StoreContents:
                     )
                 ] = None
         if lines and not request.allow_gaps:
-            first = next(iter(lines))
-            more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
+            first_gap_message = next(iter(lines))
+            count_of_others = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
             raise RangesFailedError(
-                f"{first}{more}; pass --allow-gaps to export the available data"
+                f"{first_gap_message}{count_of_others}; "
+                "pass --allow-gaps to export the available data"
             )
         yield from lines
 
@@ -201,9 +202,10 @@ def store_contents(
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
 ) -> Iterator[StoreContents]:
-    """Take a snapshot of the requested stores, and yield the tables and key ranges to export.
+    """Open the TiKV stores named in `request`, and yield them as the source of an export.
 
-    Opening and planning raise the same errors as they do for a backup.
+    This is a context manager that closes the stores on exit. It raises the same errors as opening
+    the stores for a backup.
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
@@ -214,11 +216,13 @@ def store_contents(
 
 
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
-    """Check the requested kind of data, RawKV or transactional, against the stores' files.
+    """Check that the `--raw` option suits the data in the stores: RawKV or transactional.
 
-    Yield a warning if a RawKV export would include transactional values (API V1), or if a
-    transactional export may omit RawKV data (API V2). Raise UsageError if the stores have only
-    RawKV data and `--raw` is not set.
+    Raise UsageError if the stores have only RawKV data but `--raw` is not set. If the stores may
+    have both kinds of data, yield a warning in these cases:
+
+    - With `--raw` on TiKV API V1, the export would also contain transactional values.
+    - Without `--raw` on TiKV API V2, the export would leave out the RawKV data.
     """
     files = [file for source in stores.sources for file in source.live_files()]
     has_transactions = any(
@@ -252,7 +256,10 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
 
 
 def check_has_versions(stores: Stores, scope: Scope) -> None:
-    """Raise UsageError if the GC safe point that TiDB stored is later than the export timestamp."""
+    """Raise UsageError if garbage collection may have removed row versions that the export needs.
+
+    This is the case if the export timestamp is older than TiDB's GC safe point.
+    """
     if scope.has_plain_keys or not may_have_schemas_in(stores):
         return
     point = stored_safe_point(stores)

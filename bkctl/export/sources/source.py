@@ -48,7 +48,7 @@ class Contents(Protocol):
 
     @property
     def refused(self) -> Sequence[RangeFailure]:
-        """The key ranges that are known to fail before the export starts, each with its reason."""
+        """The key ranges that planning already found impossible to export, each with the reason."""
 
     @property
     def ranges(self) -> Sequence[BackupRange]:
@@ -91,14 +91,14 @@ class Contents(Protocol):
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Export the remaining key ranges in worker processes, and return the files and failed
+        """Export the key ranges that are not done yet; return the written files and the failed
         ranges.
 
         Arguments:
         - `storage`: the storage that holds the export directory.
-        - `claimed`: that directory, with the key ranges that earlier attempts finished.
-        - `context`: the workers, and the callbacks for progress and cancellation.
-        - `specify`: a function that adds the export options to the task that the workers receive.
+        - `claimed`: the export directory, and the key ranges that an interrupted run already wrote.
+        - `context`: the worker processes, and the callbacks for progress and cancellation.
+        - `specify`: a function that takes a worker task and returns it with the export options set.
         """
 
 

@@ -40,10 +40,10 @@ class ExportTask(ExportSettings, frozen=True):
         return export_raw(self, number, brange, database, saver, advance)
 
     def note_current_store(self, view: int) -> None:
-        """Record that this worker is now reading the store with the index `view` in the task's
-        stores.
+        """Record which store this worker process is reading; `view` is the store's position in the
+        task.
 
-        Do nothing if the export reads a backup chain instead of stores.
+        Do nothing if the export reads backups instead of stores.
         """
         if not self.chain:
             super().note_current_store(view)

@@ -29,10 +29,10 @@ def is_cached(table: TableInfo) -> bool:
 
 
 def change_between(in_backup: TableInfo, current: TableInfo) -> str:
-    """Describe the first schema change that makes a table's backed-up rows incompatible with it.
+    """Describe a schema change that prevents restoring backed-up rows into an existing table.
 
     `in_backup` is the table's definition in the backup, and `current` is its definition in the
-    cluster. Return an empty string if there is no such change.
+    cluster. Return the first change found, such as "column c was added", or "" if there is none.
     """
     if is_changing(current):
         return "an ALTER TABLE is running on the table right now"

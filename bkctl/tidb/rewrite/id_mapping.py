@@ -26,14 +26,12 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class MovedPart(Struct, frozen=True):
-    """Describes how to move one group of keys when a table is restored under a new table ID.
-
-    A group is either the rows or one index of a table or partition.
+    """Describes how to rewrite a table's rows, or one index, for a restore under a new table ID.
 
     Fields:
-    - `old`: the table and index ID in the backup, which determine the old key prefix.
-    - `new`: the corresponding IDs in the new table.
-    - `renumber`: a function that gives a stored value the new column and partition IDs.
+    - `old`: the table (or partition) ID and index ID that the keys have in the backup.
+    - `new`: the IDs that the keys must have in the restored table.
+    - `renumber`: a function that replaces the column and partition IDs inside a row or index value.
     """
 
     old: TablePart
@@ -42,7 +40,7 @@ class MovedPart(Struct, frozen=True):
 
     @property
     def has_rows(self) -> bool:
-        """Whether the keys being moved are table rows rather than index entries."""
+        """Whether this object rewrites table rows rather than index entries."""
         return self.old.index_id is None
 
     def moved(self, raw_key: bytes) -> bytes:
@@ -89,10 +87,10 @@ def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
 
 
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
-    """Yield the indexes whose entries are copied from the backup rather than rebuilt.
+    """Yield the indexes whose entries a restore can copy from the backup, without rebuilding them.
 
-    Each item pairs an index of the backed-up table `old` with the same index of the re-created
-    table `new`.
+    Each item is a pair: the index in the backed-up table `old`, and the same index in the newly
+    created table `new`.
     """
     for index in old.indexes:
         other = same_index(index, new)
@@ -127,11 +125,12 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
 
 
 def _needs_fill(column: Column, created: Column) -> bool:
-    """Return whether a restore must write a column's default into rows that predate the column.
+    """Return whether a restore must write a column's default value into the rows that lack the
+    column.
 
-    Such rows do not store the column, and TiDB shows its original default for them. If the
-    backed-up `column` or the re-created column `created` has such a default, the new table could
-    otherwise show a different value.
+    Rows written before an ADD COLUMN do not store the new column; TiDB shows the default recorded
+    by ADD COLUMN instead. That default can differ between the column in the backup (`column`) and
+    in the restored table (`created`). The result is therefore True if either of them has one.
     """
     defaults = (column.origin_default, column.origin_default_bit)
     return (

@@ -41,13 +41,15 @@ Fills = Mapping[int, "StoredValue | None"]
 
 
 class _Head(Struct, frozen=True):
-    """A plan for rewriting a row in TiDB's row format 2 with new column IDs.
+    """Instructions for giving a stored row (TiDB's row format 2) the column IDs of a restored
+    table.
 
-    All rows with the same header share one plan.
+    They depend only on the row's header, which lists its columns, so many rows can share them.
 
     Fields:
-    - `old_count`: the number of non-NULL values in the old row.
-    - `order`: for each new value, its position in the old row, or the default value to insert.
+    - `old_count`: the number of non-NULL values in the original row.
+    - `order`: where each value of the new row comes from. An integer is a position in the original
+      row, and bytes are a default value to insert.
     - `valued`: the new IDs of the non-NULL columns.
     - `nulls`: the new IDs of the NULL columns.
     """
@@ -64,11 +66,11 @@ class _Head(Struct, frozen=True):
 
 
 class RowIds:
-    """Rewrites the column IDs in backed-up rows to those of the re-created table.
+    """Rewrites backed-up rows so that they use the column IDs of the table they are restored into.
 
-    `ids` maps old column IDs to new ones. Values of other columns, which were dropped or are still
-    being added, are removed. `fills` has, by new column ID, the defaults to write into rows that do
-    not store that column.
+    `ids` maps each old column ID to the new one. The values of columns that are not in `ids` are
+    removed. `fills` maps new column IDs to default values, which are added to rows that lack the
+    column.
     """
 
     def __init__(self, ids: Mapping[int, int], fills: Fills) -> None:
@@ -102,9 +104,11 @@ class RowIds:
         return _row(head, [values[each] if isinstance(each, int) else each for each in head.order])
 
     def _read_head(self, header: bytes) -> _Head:
-        """Work out the new column IDs and value order for the rows that have this header.
+        """Return the instructions for rewriting the column IDs of any row that starts with
+        `header`.
 
-        `header` runs from the flags byte to the end of the column IDs.
+        `header` is the start of a row in TiDB's row format 2, without the version byte: the flags,
+        the column counts and the column IDs.
         """
         valued, nulls = struct.unpack_from("<HH", header, 1)
         kind = "I" if header[0] & _LARGE else "B"

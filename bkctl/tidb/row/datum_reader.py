@@ -40,18 +40,18 @@ class DatumReader:
 
     @cached_property
     def data(self) -> U8:
-        """The buffer into which the offsets returned by `read` point.
+        """The bytes of all column values read so far; `read` returns offsets into this array.
 
-        It is built on first access, so access it only after all column values have been read.
+        The array is built once, on first access, so finish all calls to `read` before using it.
         """
         return np.concatenate((*self._buffers, np.zeros(SLACK, np.uint8)))
 
     def read(self, places: I64, at: I64) -> Found:
-        """Read one column value of any type from each of several rows.
+        """Read the next column value from each of several rows.
 
-        `places` has the indexes of these rows, and `at` has the offset at which to read in each.
-        Return three arrays: the values' offsets in `self.data`, their lengths (-1 for NULL), and
-        the offsets at which the rows continue.
+        `places` has the indexes of the rows in the batch, and `at` has the current read offset of
+        each row. Return three arrays with one element per row: the value's offset in `self.data`,
+        its length (-1 for NULL), and the read offset of the row's next value.
         """
         self.check(places, at + 1)
         flags = self._data[at]

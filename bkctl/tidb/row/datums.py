@@ -32,9 +32,12 @@ def read_datum(data: bytes, at: int) -> tuple[bytes | None, int]:
     """
     read = _READERS.get(data[at]) if at < len(data) else None
     if read is None:
-        what = f"the unknown type flag {data[at]}" if at < len(data) else "the end of the data"
+        flag_or_end_of_data = (
+            f"the unknown type flag {data[at]}" if at < len(data) else "the end of the data"
+        )
         raise CorruptionError(
-            f"cannot decode the stored row: expected a column value, but found {what}"
+            "cannot decode the stored row: expected a column value, "
+            f"but found {flag_or_end_of_data}"
         )
     value, end = read(data, at + 1)
     if end > len(data):

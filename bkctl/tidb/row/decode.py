@@ -73,10 +73,11 @@ class StoredRows:
 
 
 def _group_by_shape(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
-    """Group rows of TiDB's row format 2 so that each group can be decoded with array operations.
+    """Split stored rows (TiDB's row format 2) into groups that NumPy can decode in one pass.
 
-    `places` has the indexes of the rows to group. The rows of a group have column IDs of the same
-    size and a similar column count. Yield the row indexes and a decoder for each group.
+    Only the rows at the indexes `places` are used. Rows go in the same group if they have a similar
+    number of columns, and use the same number of bytes per column ID. Yield each group's row
+    indexes and its decoder.
     """
     some = rows.take(places)
     if (is_short := some.lengths < _HEAD).any():

@@ -18,14 +18,15 @@ _HEAD = 6
 
 
 class NewRows:
-    """Locates column values in a batch of rows that are stored in TiDB's row format 2.
+    """Finds column values in a batch of rows that are stored in TiDB's row format 2.
 
     The constructor takes:
     - `rows`: the encoded rows.
-    - `counts`: each row's numbers of non-NULL and NULL columns.
-    - `is_large`: whether column IDs and offsets take 4 bytes. All rows must agree in this.
+    - `counts`: two numbers per row: how many of its columns are non-NULL, and how many are NULL.
+    - `is_large`: whether the rows use the format's "large" variant, with 4-byte column IDs and
+      offsets. A batch cannot mix the two variants.
 
-    Every row takes as much memory as the widest, so the rows should have similar column counts.
+    Pass rows with similar numbers of columns: memory is allocated as if every row had the most.
     """
 
     def __init__(self, rows: ByteStrings, counts: I64, *, is_large: bool) -> None:
@@ -78,9 +79,10 @@ class NewRows:
         return self._values_at + begins, ends - begins
 
     def _locate_in_rows(self, rows: I64, places: I64) -> tuple[I64, I64]:
-        """Return the start offset and length of one value in each of `rows`.
+        """Return the byte offset and length of one column value in each of several rows.
 
-        `places` has the position of that value among the values of its row.
+        `rows` has the row indexes. `places` says which value to find in each row: 0 for its first
+        non-NULL value, 1 for the second, and so on.
         """
         ends = self._ends[rows, places].astype(np.int64)
         begins = np.where(places > 0, self._ends[rows, places - 1], 0).astype(np.int64)

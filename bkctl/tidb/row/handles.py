@@ -40,7 +40,11 @@ class Handles:
 
     @cached_property
     def numbers(self) -> ByteStrings:
-        """The integer row ID or primary key of each row, in the encoding of row format 2."""
+        """The integer at the end of each row's key (its row ID or primary key), as little-endian
+        bytes.
+
+        This is how TiDB's row format 2 stores an integer column.
+        """
         handles = self._handles
         if (is_other := handles.lengths != _SIZE).any():
             raise DamagedRowError(
@@ -53,7 +57,9 @@ class Handles:
 
     @cached_property
     def _parts(self) -> list[ByteStrings]:
-        """For each column of the clustered primary key, its values as decoded from the row keys."""
+        """The clustered primary key values decoded from the row keys, as one
+        array per key column.
+        """
         reader, places = DatumReader(self._handles), np.arange(len(self._handles))
         at, found = self._handles.starts, []
         try:

@@ -61,13 +61,12 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
 def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
     """Adapt a table definition so that `br restore` keeps an AUTO_INCREMENT value of 2^63 or more.
 
-    Return the TableInfo to write into backupmeta, and a table option that the user must set after
-    the restore. The option is empty unless the table has AUTO_ID_CACHE=1.
-
-    Such a value is stored as a negative number, which TiDB ignores in the field `auto_inc_id`. TiDB
-    does accept it in `auto_inc_id_extra`, which sets the same counter unless the table has
-    AUTO_ID_CACHE=1.
+    Return the definition to write into backupmeta, and a table option that is normally empty. For a
+    table with AUTO_ID_CACHE=1, the definition cannot carry such a value. The option is then
+    `AUTO_INCREMENT=<value>`, which the user must apply after the restore.
     """
+    # A value of 2^63 or more is stored as a negative number, which TiDB ignores in `auto_inc_id`.
+    # It accepts one in `auto_inc_id_extra`, which sets the same counter unless AUTO_ID_CACHE=1.
     result, stored = dict(document), document.get("auto_inc_id")
     if not isinstance(stored, int) or stored >= 0 or document.get("sequence") is not None:
         return result, ""
@@ -88,10 +87,12 @@ def decode_next_value(stored: int, is_unsigned: bool) -> int:
 
 
 def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
-    """Return the next ID of a counter such as AUTO_INCREMENT, as a signed 64-bit integer.
+    """Return the next ID that a counter such as AUTO_INCREMENT would allocate.
 
-    `stored` has the last allocated ID from each stored copy of the counter, and the highest is
-    used. An exhausted counter stays at its limit.
+    `stored` has the last allocated IDs that TiDB recorded for the counter; there can be several,
+    for example after a table rename. The result is the highest one plus 1, but at most the largest
+    64-bit value. An unsigned result of 2^63 or more is returned as a negative number, as TiDB
+    stores it.
     """
     if not is_unsigned:
         return min(max((0, *stored)) + 1, MAX_SIGNED)

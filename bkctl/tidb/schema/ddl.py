@@ -118,15 +118,15 @@ def conditional(marker: str, text: str) -> str:
     return text if "*/" in text or "/*" in text else f"/*{marker} {text} */"
 
 
-def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
+def _name_at(names: Sequence[str], number: int, enum_name: str, first: int = 0) -> str:
     """Return the SQL keyword for `number`, a value of an enum in TiDB's table metadata.
 
     `names` lists the keywords in order, starting with the one for the value `first`. For an unknown
-    value, raise a UsageError in which `what` describes the enum, such as "view algorithm".
+    value, raise a UsageError in which `enum_name` describes the enum, such as "view algorithm".
     """
     if not first <= number < first + len(names):
         raise UsageError(
-            f"the table's definition has the unknown {what} {number}, which bkctl cannot "
+            f"the table's definition has the unknown {enum_name} {number}, which bkctl cannot "
             "write as SQL"
         )
     return names[number - first]
@@ -306,9 +306,9 @@ def _charset(table: Table, kind: FieldType) -> str:
 
 
 def _for_mysql(charset: str) -> str:
-    """Hide a character set or collation clause from MariaDB if MariaDB does not support it.
+    """Return the CHARACTER SET or COLLATE clause `charset` in a form that MariaDB also accepts.
 
-    Such a clause is wrapped in a comment that TiDB and MySQL 8 execute.
+    A clause that MariaDB does not support is wrapped in a comment that only TiDB and MySQL 8 run.
     """
     return f"/*!80000 {charset} */" if _ONLY_IN_MYSQL.search(charset) else charset
 

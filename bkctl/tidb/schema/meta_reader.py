@@ -82,7 +82,10 @@ class TableInfo(Struct, frozen=True, dict=True):
         return _parse(self.stored, self.name.encode())
 
     def matches(self, wanted: TableFilter) -> bool:
-        """Return whether a filter selects the table, or might select it if its name is unknown."""
+        """Return whether the table filter `wanted` selects this table.
+
+        If the definition is so corrupt that the table's name cannot be read, return True.
+        """
         is_unnamed = bool(self.problem) and read_name(self.stored) is None
         return is_unnamed or wanted.takes(self.database.name, self.name)
 
@@ -126,10 +129,11 @@ class SchemaReader:
 
     def policies(self) -> Iterator[bytes]:
         """Yield the PolicyInfo JSON of each placement policy, as br stores it in backupmeta."""
-        for field, value in self._fields(_POLICIES):
+        for meta_entry_name, value in self._fields(_POLICIES):
             if value[:1] != b"\0":
                 raise CorruptionError(
-                    f"schema {field!a}: the placement policy has an unknown format version; it is "
+                    f"schema {meta_entry_name!a}: "
+                    "the placement policy has an unknown format version; it is "
                     "corrupt or was written by a newer TiDB"
                 )
             yield value[1:]
@@ -232,16 +236,18 @@ def read_table(database: DatabaseInfo, data: bytes) -> TableInfo:
     return _table(database, data, b"TableInfo")
 
 
-def _parse(data: bytes, field: bytes) -> Document:
+def _parse(data: bytes, meta_entry_name: bytes) -> Document:
     try:
         document = loads(data, _MAX_VALUES)
     except ValueError as e:
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the definition is not valid JSON ({e})"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"the definition is not valid JSON ({e})"
         ) from None
     if not isinstance(document, dict):
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the definition is not a JSON object"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            "the definition is not a JSON object"
         )
     return document
 
@@ -263,21 +269,22 @@ def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> Tabl
         return TableInfo(database, 0, name, data, (), (), str(e))
 
 
-def _id(document: Document, field: bytes) -> int:
+def _id(document: Document, meta_entry_name: bytes) -> int:
     number = document.get("id")
     if not isinstance(number, int) or not 0 < number < 1 << 63:
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no valid ID"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            "the definition has no valid ID"
         )
     return number
 
 
-def _name(document: Document, member: str, field: bytes) -> str:
+def _name(document: Document, member: str, meta_entry_name: bytes) -> str:
     name = document.get(member)
     text = name.get("O") if isinstance(name, dict) else None
     if not isinstance(text, str):
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no name"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: the definition has no name"
         )
     return text
 
@@ -293,11 +300,11 @@ def _integer(document: Document, member: str) -> int:
     return number if isinstance(number, int) else 0
 
 
-def _number(value: bytes, field: bytes) -> int:
+def _number(value: bytes, meta_entry_name: bytes) -> int:
     try:
         return int(value)
     except ValueError:
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the ID counter {value[:40]!a} is not "
-            "a number"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"the ID counter {value[:40]!a} is not a number"
         ) from None

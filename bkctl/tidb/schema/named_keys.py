@@ -23,13 +23,16 @@ _MARKS = frozenset({"", "_", ":"})
 
 
 class _Meaning(Struct, frozen=True):
-    """One way to interpret a key that the user wrote with a table name, such as `shop.orders_r7`.
+    """A key that the user typed, such as `shop.orders_r7`, matched to one table that it may refer
+    to.
+
+    Table names can contain dots and underscores, so the same text can match several tables.
 
     Fields:
-    - `id`: the ID of the named table or partition.
-    - `rest`: the text after the name, such as `_r7`.
+    - `id`: the ID of the matched table or partition.
+    - `rest`: the text after the table or partition name, such as `_r7`.
     - `written`: the key with numeric IDs in place of names, such as `t100_r7`.
-    - `raw_key`: the raw user key, or None if the key is invalid.
+    - `raw_key`: the key's bytes, or None if the text is not a valid key of this table.
     """
 
     table: TableInfo
@@ -67,9 +70,10 @@ class NamedKeys:
         meanings = list(self._meanings(text))
         found = [each for each in meanings if each.raw_key is not None]
         if len(found) > 1:  # a.b.c is table b.c of a, or table c of a.b
-            choices = " or ".join(each.written for each in found)
+            keys_with_table_ids = " or ".join(each.written for each in found)
             raise UsageError(
-                f"{text!a} is not a unique key, because it matches several tables; write {choices}"
+                f"{text!a} is not a unique key, because it matches several tables; "
+                f"write {keys_with_table_ids}"
             )
         for each in found or meanings:
             if each.rest.startswith("_r"):
@@ -117,10 +121,10 @@ def _strip_name(name: str, text: str) -> str | None:
 
 
 def _with_number(table: TableInfo, rest: str) -> str:
-    """Convert an index name in a user-written key to its ID, such as `:by_day` to `_i2`.
+    """Replace the index name in a key that the user typed with the index ID.
 
-    `rest` is the text of the key after the table name. It is returned unchanged if it names no
-    index of `table`.
+    `rest` is the part of the key after the table name. For example, `:by_day` from
+    `shop.orders:by_day` becomes `_i2` if that index has ID 2. Other text is returned unchanged.
     """
     if rest.startswith(":"):
         # If both `by` and `by_day` match, prefer the longer name.
@@ -132,18 +136,17 @@ def _with_number(table: TableInfo, rest: str) -> str:
 
 
 def _span(text: str, meaning: _Meaning) -> tuple[bytes, bytes]:
-    """Return the key range of the partition, or the table with all its partitions, that `text`
-    names.
+    """Return the start and end key of the table or partition that the user named in `text`.
 
-    `meaning` is `text` resolved to a table or partition ID. Raise UsageError if the table's
-    partitions are not adjacent in the key space.
+    `meaning` has the table and the ID found for that name. The range of a table covers all of its
+    partitions; raise UsageError if other data may lie between them.
     """
     table = meaning.table
     ids = sorted(table.physical_ids) if meaning.id == table.id else [meaning.id]
     if ids[-1] - ids[0] >= len(ids):
         raise UsageError(
             f"{text!a} is not a single range of keys, because other data is stored between the "
-            f"table's partitions; take one of them, {_first_partition(table)!a}"
+            f"table's partitions; take one of them, {_first_partition(table)!a} for example"
         )
     return table_prefix(ids[0]), table_prefix(ids[-1] + 1)
 
@@ -154,7 +157,7 @@ def _check_row(text: str, meaning: _Meaning) -> None:
     if meaning.id == table.id and table.partitions:
         raise UsageError(
             f"{text!a} is not a valid row key, because the table's rows are in partitions; take "
-            f"one of them, {_first_partition(table) + meaning.rest!a}"
+            f"one of them, {_first_partition(table) + meaning.rest!a} for example"
         )
     has_number = key is None or len(key) == RECORD_SIZE + _HANDLE_SIZE
     if has_number and table.document.get("is_common_handle"):

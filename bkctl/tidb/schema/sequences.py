@@ -44,11 +44,11 @@ def restart_statements(table: Table, name: str) -> list[str]:
 
 
 def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
-    """Return whether re-creating a CYCLE sequence requires making it wrap around once.
+    """Return whether a CYCLE sequence has wrapped around to values that its START would never give.
 
-    A sequence counts its steps from START until it wraps around, and afterwards from MINVALUE
-    (MAXVALUE if it descends). Return True if it has wrapped around and the two ways of counting
-    give different values.
+    For example, START 2 INCREMENT 2 MINVALUE 1 gives even numbers at first, and odd numbers after
+    it wraps around. To continue with the right values, a re-created sequence must be wrapped around
+    too.
     """
     bound = sequence.min_value if sequence.increment > 0 else sequence.max_value
     if not sequence.is_cycle or (sequence.start - bound) % sequence.increment == 0:

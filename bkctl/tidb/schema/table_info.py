@@ -327,9 +327,9 @@ def read_model(document: Document, table_name: str) -> Table:
     try:
         table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:
-        subject = f"table {table_name}: " if table_name else ""
+        table_name_prefix = f"table {table_name}: " if table_name else ""
         raise CorruptionError(
-            f"{subject}the table's metadata is not a valid TableInfo ({e})"
+            f"{table_name_prefix}the table's metadata is not a valid TableInfo ({e})"
         ) from None
     if table.sequence is not None:
         return table

@@ -81,20 +81,22 @@ def read_name(data: bytes) -> str | None:
         return None
 
 
-def read_head(data: bytes, field: bytes) -> TableHead:
+def read_head(data: bytes, meta_entry_name: bytes) -> TableHead:
     """Decode only the IDs and names of a table, its partitions and its indexes from TableInfo JSON.
 
-    Raise CorruptionError if the JSON is invalid. `field` names the meta entry in that error.
+    Raise CorruptionError if the JSON is invalid. `meta_entry_name` names the meta entry in that
+    error.
     """
     try:
         head = _DECODER.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(
-            f"schema {field!a}: the definition is not a valid TableInfo ({e}); it is corrupt or "
-            "was written by a newer TiDB"
+            f"schema {meta_entry_name!a}: the definition is not a valid TableInfo ({e}); "
+            "it is corrupt or was written by a newer TiDB"
         ) from None
     if not 0 < head.id < 1 << 63:
         raise CorruptionError(
-            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no valid ID"
+            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            "the definition has no valid ID"
         )
     return head

@@ -167,8 +167,9 @@ def _read_hash(
         try:
             if value[:1] != b"\0":
                 raise ValueError(
-                    "the stored setting's format version is unknown; its definition is "
-                    "corrupt or was written by a newer TiDB"
+                    "the stored setting's format version is unknown; its definition is corrupt "
+                    "or was written by a newer TiDB, so this resource group or placement policy "
+                    "cannot be read"
                 )
             document = msgspec.json.decode(value[1:], type=dict[str, object])
             entry = msgspec.convert(document, kind)

@@ -190,10 +190,13 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
 
 
 def _constraint_rules(policy: PlacementPolicy) -> Iterator[Rule]:
-    """Yield the PD placement rules for a policy's CONSTRAINTS and per-role constraint options.
+    """Yield the PD placement rules for a policy's CONSTRAINTS, LEADER_CONSTRAINTS and similar
+    options.
 
-    If CONSTRAINTS is a list, it applies to every replica. If it is a dictionary, it defines the
-    voters. A leader and followers are then added only if they have constraints of their own.
+    CONSTRAINTS has two forms. A list, such as `[+disk=ssd]`, applies to every replica. A
+    dictionary, such as `{+zone=a: 2, +zone=b: 1}`, says how many voters to place where. With a
+    dictionary, the leader and the followers get rules only if LEADER_CONSTRAINTS or
+    FOLLOWER_CONSTRAINTS is set.
     """
     is_dictionary = _is_dictionary(policy.constraints)
     voters = _role_rules(_VOTER, 0, policy.constraints, []) if is_dictionary else []
@@ -227,10 +230,11 @@ def _role_rules(role: str, count: int, text: str, common: list[str]) -> list[Rul
 
 
 def _merge(rules: Sequence[Rule]) -> list[Rule]:
-    """Combine placement rules with the same role and constraints, and drop those without replicas.
+    """Simplify a list of PD placement rules.
 
-    If all replicas that may become leader have the same constraints, no separate leader rule is
-    needed, and the leader and followers with those constraints become voters.
+    Rules for zero replicas are dropped, and rules with the same role and constraints are combined.
+    If the leader and all voters have the same constraints, it does not matter which of them leads.
+    The leader and follower rules with those constraints then become voter rules.
     """
     rules = [rule for rule in rules if rule.count > 0]
     may_lead = {frozenset(rule.constraints) for rule in rules if rule.role in (_LEADER, _VOTER)}
@@ -279,7 +283,7 @@ def _unquote(scalar: str) -> str:
     return scalar[1:-1] if scalar[0] in "\"'" else scalar
 
 
-def _unsupported_syntax(text: str) -> UnsupportedPolicyError:
+def _unsupported_syntax(constraint_text: str) -> UnsupportedPolicyError:
     return UnsupportedPolicyError(
-        f"bkctl does not support the syntax of {text!r} in the placement policy"
+        f"bkctl does not support the syntax of {constraint_text!r} in the placement policy"
     )

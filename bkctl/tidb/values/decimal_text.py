@@ -16,10 +16,11 @@ _GROUP, _GROUP_SIZE = 9, 4
 
 
 def decimal_lines(stored: U8, integer_digits: int, scale: int) -> ByteStrings:
-    """Format DECIMAL values, given in TiDB's binary encoding, as text.
+    """Format a batch of DECIMAL values as text.
 
-    All values have up to `integer_digits` digits before the decimal point and `scale` digits after
-    it. `stored` is a byte matrix with one value per row, and is modified in place.
+    `stored` is a 2-D byte array in which each row is one value in TiDB's binary encoding. This
+    function overwrites it. `integer_digits` and `scale` are the numbers of digits that the DECIMAL
+    type has before and after the decimal point.
     """
     is_negative = stored[:, 0] < 0x80
     stored ^= np.where(is_negative, 0xFF, 0).astype(np.uint8)[:, None]

@@ -109,9 +109,10 @@ def unsigned(values: ByteStrings) -> U64:
 
 
 def _shifted(values: ByteStrings) -> U64:
-    """Load each little-endian integer of up to 8 bytes into the highest bytes of a 64-bit word.
+    """Read little-endian integers of up to 8 bytes, each shifted left to the top of a 64-bit word.
 
-    The caller shifts the words right, which extends signed and unsigned integers to 64 bits.
+    For example, the single byte 0x85 gives 0x8500000000000000. Shifting a word back to the right
+    gives the integer, with sign extension if the word is treated as signed.
     """
     if (is_long := values.lengths > 8).any():
         raise DamagedRowError(int(is_long.argmax()), "an integer value is longer than 8 bytes")
@@ -191,10 +192,10 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
 
 
 def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> ByteStrings:
-    """Format FLOAT (`is_single`) or DOUBLE values as text, with the fewest digits that identify
-    them.
+    """Format floats as the shortest text that parses back to the same value.
 
-    With `is_short`, very large and very small FLOAT values are rounded to six digits, as in MySQL.
+    The values are FLOAT if `is_single` is set, and DOUBLE otherwise. With `is_short`, FLOAT values
+    that need an exponent are rounded to six digits, as MySQL displays them.
     """
     with np.errstate(over="ignore"):
         numbers = numbers.astype(np.float32 if is_single else np.float64)

@@ -50,16 +50,17 @@ def stored_default(column: Column) -> StoredValue | None:
     except (ValueError, ArithmeticError, LookupError, StopIteration, TypeError, struct.error):
         raise UsageError(
             f"column {column.name.text!a} was added with the default {str(default)!a}, which "
-            "bkctl cannot write into the rows that are older than the column"
+            "bkctl cannot write into the rows that are older than the column (those inserted "
+            "before the ADD COLUMN)"
         ) from None
 
 
 def with_read_time(table: Table, ts: int) -> Table:
-    """Return the table with time-dependent defaults of added columns replaced by constants.
+    """Return a table definition in which CURRENT_DATE and CURRENT_TIMESTAMP are fixed for old rows.
 
-    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in rows that were
-    written before the column existed. This function fixes CURRENT_DATE and CURRENT_TIMESTAMP for
-    these rows at the TSO `ts`, in UTC.
+    Rows written before an ADD COLUMN ... DEFAULT (CURRENT_DATE) do not store that column, and TiDB
+    shows the date of the query for them. In the returned definition, such rows get the date or time
+    of the timestamp `ts` instead, in UTC.
     """
     if not any(map(_depends_on_read_time, table.cols or ())):
         return table
@@ -141,10 +142,10 @@ def _full_year(year: int) -> int:
 
 
 def _bits(kind: FieldType, data: bytes) -> int:
-    """Convert the stored default of a BIT column to an integer, as TiDB does.
+    """Convert the default value of a BIT column from bytes to an integer, in the same way as TiDB.
 
-    TiDB parses bytes that look like a bit literal. For example, it reads "b" as an empty literal
-    rather than as the number 98.
+    Bytes that spell a bit literal, such as b'101', are parsed as one. Other bytes are normally read
+    as a big-endian number.
     """
     if kind.length == 1 and data.lower() in _SINGLE_BITS:
         return _SINGLE_BITS[data.lower()]

@@ -39,9 +39,9 @@ def _stored(value: object) -> tuple[int, bytes]:
 
 
 def _container(names: list[bytes], members: list[object]) -> bytes:
-    """Encode an object with the keys `names`, or an array, in TiDB's binary JSON format.
+    """Encode a JSON object or array in TiDB's binary JSON format.
 
-    `members` are the values. The encoding has the offsets of the keys and values, then their data.
+    `members` are the values. `names` are the object's keys, or an empty list for an array.
     """
     head, data = b"", b""
     begin = 8 + 6 * len(names) + 5 * len(members)

@@ -76,10 +76,10 @@ def _replaced(formatted: ByteStrings, places: I64, texts: Iterable[str]) -> Byte
 
 
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
-    """Format floats as text with a fast method that works only for those that need few digits.
+    """Quickly format the floats that have few digits, such as 1.25, as text.
 
-    Return one string per float, and the indexes of the floats for which the method does not work.
-    The strings at these indexes are placeholders that the caller must replace.
+    Return one string per float, and the indexes of the floats that had too many digits. The strings
+    at those indexes are wrong; the caller must format these floats in another way.
     """
     integer, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)
@@ -91,10 +91,10 @@ def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
 
 
 def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
-    """Express each non-negative float as an integer and a number of decimal places.
+    """Convert non-negative floats to fixed-point form: 1.25 becomes 125 with 2 decimal places.
 
-    For example, 1.25 can be expressed as 125 with 2 places. The number of places is -1 if a value
-    needs too many digits.
+    Return an array of the integers and an array of their decimal places. A float that has too many
+    digits for this form gets -1 decimal places.
     """
     is_single = sizes.dtype == np.float32
     with np.errstate(invalid="ignore"):  # corrupt values may be NaN
@@ -135,18 +135,18 @@ def positional(formatted: str) -> str:
 
 
 def scientific(formatted: str) -> tuple[str, int]:
-    """Split the `repr` of a float into a mantissa with one integer digit, and an exponent.
+    """Convert a float's text to a mantissa and an exponent: "1250.0" gives ("1.25", 3).
 
-    A number written without an exponent must be at least 0.1.
+    `formatted` is the float's `repr`. It must not have leading zeros, as "0.05" does.
     """
     sign, digits, point = _digits(formatted)
     return f"{sign}{digits[0]}.{digits[1:]}".removesuffix("."), point - 1
 
 
 def _digits(formatted: str) -> tuple[str, str, int]:
-    """Split a float's `repr` into its sign, its digits and the position of the decimal point.
+    """Split a float's `repr` into its sign, its digits, and the number of digits before the point.
 
-    Trailing zeros are removed from the digits.
+    Trailing zeros are dropped from the digits. For example, "-1250.0" gives ("-", "125", 4).
     """
     mantissa, _, exponent = formatted.partition("e")
     integer, _, fraction = mantissa.lstrip("-").partition(".")

@@ -46,9 +46,11 @@ def number_texts(
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:
-    """Extract formatted numbers from a byte matrix, and add a minus sign to the negative ones.
+    """Return the text of a batch of numbers, with a minus sign before those marked in
+    `is_negative`.
 
-    Each row of `lines` holds one number, between the offsets in `firsts` and `ends`.
+    `lines` is a 2-D byte array. The digits of number `i` are `lines[i, firsts[i]:ends[i]]`, and
+    there must be room for the sign before them. `lines` and `firsts` are modified.
     """
     rows = np.flatnonzero(is_negative)
     firsts[rows] -= 1

@@ -100,10 +100,10 @@ def _real_with_point(data: bytes, at: int) -> str:
 
 
 class _Document:
-    """Decodes one binary JSON document.
+    """Decodes one document in TiDB's binary JSON format.
 
-    It reads no more bytes than the document has, so that overlapping values in a corrupt document
-    cannot produce unbounded output.
+    An instance can decode its document only once. It counts the bytes that it reads and stops at
+    the document's size, so that a corrupt document cannot produce endless output.
     """
 
     def __init__(self, data: bytes, fixed: dict[int, Callable[[bytes, int], str]]) -> None:
@@ -130,9 +130,8 @@ class _Document:
     def typed_values(self) -> Iterator[TypedValue]:
         """Yield the dates, times and binary strings in the JSON document.
 
-        Call this only for a document that `text()` has converted without error, but on a new
-        `_Document`. Each instance limits the bytes it reads to the document's size, which allows
-        only one pass.
+        This method does not validate the document. Validate it first by calling `text()` on a
+        separate `_Document`, because each instance can read its data only once.
         """
         data = self._data
         pending = [("$", data[0], 1)]
@@ -155,9 +154,12 @@ class _Document:
                 )
 
     def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
-        """Format one level of a JSON object or array, and return the fragments in reverse order.
+        """Convert the JSON object or array at offset `at` to text, except for nested objects and
+        arrays.
 
-        A fragment is either text, or the type and offset of a nested object or array to format.
+        Return a list of pieces, last piece first, to be pushed on a stack. A piece is either
+        finished text, or the (type code, offset) of a nested object or array that still has to be
+        converted.
         """
         (count,) = _COUNT.unpack_from(self._data, at)
         if not count:
@@ -225,9 +227,10 @@ class _Document:
 
 @lru_cache(_KNOWN_NAMES)
 def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
-    """Format the keys of a binary JSON object as the text to write before each of its values.
+    """Return the text that precedes each value of a JSON object, such as `{"a": ` and `, "b": `.
 
-    The result is cached, because the documents in a column mostly have the same keys.
+    `places` is the binary JSON object's table of key offsets and lengths, and `text` has the bytes
+    of the keys. Results are cached, because the documents in a column mostly have the same keys.
     """
     named, first = [], int.from_bytes(places[:4], "little")
     for begin, size in _NAME.iter_unpack(places):

@@ -19,7 +19,7 @@ from bkctl.tidb.schema.table_info import Index, IndexColumn, Table, read_model
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
 
 _HIDDEN_PREFIX = "_v$_"
-_REMEDY = "use a newer bkctl, or restore the entire backup into an empty cluster"
+_UPGRADE_ADVICE = "use a newer bkctl, or restore the entire backup into an empty cluster"
 
 
 class UnsupportedTableError(UsageError):
@@ -30,11 +30,15 @@ class UnsupportedTableError(UsageError):
 
 
 class _Layout(Struct, frozen=True):
-    """The JSON fields that bkctl knows for one kind of TiDB schema object, such as a column.
+    """Lists the JSON fields that bkctl understands in one kind of TiDB definition, such as a
+    column's.
 
-    It is used to detect tables with features of a newer TiDB. `limits` has the highest known value
-    of each version or enum field. `children` has the same description for each field that holds
-    nested objects.
+    A field that is not listed indicates a feature of a newer TiDB.
+
+    Fields:
+    - `fields`: the names of the known JSON fields.
+    - `limits`: the highest known value of each JSON field that holds a version or an enum.
+    - `children`: the `_Layout` of the objects nested in a JSON field, by field name.
     """
 
     fields: str
@@ -97,17 +101,19 @@ def read_known_model(document: Document) -> Table:
 
     Raise UnsupportedTableError if the definition is invalid or has an unknown feature.
     """
-    if unknown := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
+    if unknown_fields := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
         raise UnsupportedTableError(
-            f"the table's metadata has {', '.join(unknown)}, which this version of bkctl does not "
-            f"know; {_REMEDY}"
+            f"the table's metadata has {', '.join(unknown_fields)}, "
+            f"which this version of bkctl does not know; {_UPGRADE_ADVICE}"
         )
     try:
         table = read_model(document, "")
     except CorruptionError as e:
-        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
+        raise UnsupportedTableError(f"{e}; {_UPGRADE_ADVICE}") from None
     if problem := _find_inconsistency(table):
-        raise UnsupportedTableError(f"the table's metadata is inconsistent: {problem}; {_REMEDY}")
+        raise UnsupportedTableError(
+            f"the table's metadata is inconsistent: {problem}; {_UPGRADE_ADVICE}"
+        )
     if broken := _find_broken_indexes(table):
         return replace(table, index_info=[each for each in table.indexes if each not in broken])
     return table
@@ -125,19 +131,19 @@ def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], D
         document = read_document(info)
     except CorruptionError as e:
         raise UnsupportedTableError(
-            f"the table's metadata cannot be read: {e}; {_REMEDY}"
+            f"the table's metadata cannot be read: {e}; {_UPGRADE_ADVICE}"
         ) from None
     table = read_known_model(document)
     try:
         create_statement(table.without_columnar_indexes(), "")
     except UsageError as e:
-        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
+        raise UnsupportedTableError(f"{e}; {_UPGRADE_ADVICE}") from None
     try:
         for column in with_read_time(table, 0).columns:
             if not column.is_virtual:
                 stored_default(column)
     except UsageError as e:
-        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
+        raise UnsupportedTableError(f"{e}; {_UPGRADE_ADVICE}") from None
     return table
 
 
@@ -177,10 +183,10 @@ def _is_set(value: object) -> bool:
 
 
 def _find_broken_indexes(table: Table) -> list[Index]:
-    """Return the indexes that refer to a missing column.
+    """Return the indexes that refer to a column that the table no longer has.
 
-    In TiDB 8.5, REMOVE PARTITIONING drops the hidden column of a global expression index, and a
-    column that is added later takes its offset.
+    TiDB 8.5 can leave such an index behind: ALTER TABLE ... REMOVE PARTITIONING drops the hidden
+    column on which a global expression index is built, but keeps the index.
     """
     columns = table.cols or []
 
