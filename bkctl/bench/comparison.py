@@ -138,7 +138,10 @@ def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contest
         try:
             measured = run_measured("bkctl backup", [*command, *path_options], folder)
         except CommandFailedError as e:
-            raise BkctlError(f"{subject.name} cannot be backed up: {_failure_reason(e)}") from None
+            raise BkctlError(
+                f"the benchmark stopped because {subject.name} cannot be backed up: "
+                f"{_failure_reason(e)}"
+            ) from None
         report = json.loads(measured.stdout)
         content = report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16)
         return ToolResult(_run(measured, report["seconds"]), report["size"], content)
@@ -176,7 +179,7 @@ def _refscan(
         except ValueError:
             raise BkctlError(
                 f"cannot parse the output of {REFSCAN}: it printed {measured.stdout[:80]!r}, not "
-                "five numbers"
+                "five numbers (key count, uncompressed bytes, checksum, output size and seconds)"
             ) from None
 
     return Contestant(REFSCAN, kind, codec, jobs, run)

@@ -41,10 +41,10 @@ def _integer(number: int) -> bytes:
 
 
 def values(rows: U64, per_table: int, usual: int, rng: np.random.Generator) -> list[bytes]:
-    """Generate a value of random digits for each benchmark row number in `rows`.
+    """Generate one value of random digits for each row number in `rows`.
 
-    The first half of each table's `per_table` rows are index entries, which get one byte. The
-    others get between 1 and `2 * usual - 1` bytes, so `usual` is their average length.
+    Each generated table has `per_table` rows. The first half of them imitate index entries, so
+    their values are one byte long. The other values have random lengths that average `usual` bytes.
     """
     lengths = rng.integers(1, 2 * usual, len(rows))
     lengths[rows % np.uint64(per_table) < per_table // 2] = 1

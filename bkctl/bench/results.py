@@ -95,10 +95,9 @@ class Result(Struct, frozen=True):
 
     @property
     def working(self) -> Spread:
-        """The median, minimum and maximum of the run times from which throughput is calculated.
+        """The run time used to calculate throughput, as median, minimum and maximum.
 
-        These are the times that the benchmarked tool reports, or wall-clock times if it reports
-        none.
+        This is the time that the benchmarked tool reports, or else the wall-clock time.
         """
         return self.seconds or self.wall
 
@@ -268,10 +267,11 @@ def _pairs(result: Result, peer: Result) -> Iterable[tuple[BenchmarkRun, Benchma
 
 
 def _quotients(pairs: Sequence[tuple[float, float]]) -> Spread:
-    """Return how many times faster bkctl is than another tool, given pairs of their run times.
+    """Return bkctl's speedup over another tool, as median, minimum and maximum.
 
-    The median is the ratio of the median times. The minimum and maximum are those of the ratios of
-    the single pairs.
+    Each pair is (bkctl's time, the other tool's time) in one benchmark round. The median speedup is
+    the other tool's median time divided by bkctl's. The minimum and maximum are the speedups in the
+    worst and the best round.
     """
     of_rounds = Spread.of([theirs / ours for ours, theirs in pairs])
     ours, theirs = (statistics.median(column) for column in zip(*pairs, strict=True))

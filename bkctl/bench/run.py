@@ -59,9 +59,10 @@ class Watcher(Protocol):
 
 
 class OwnStore(Struct, frozen=True):
-    """An existing store, with the options that `bkctl backup` needs to read it.
+    """A user's own TiKV store to benchmark, with the `bkctl backup` options for reading it.
 
-    If `start_ts` is None, no incremental backup is measured.
+    `start_ts` is where the benchmark's incremental backup starts. If it is None, only full backups
+    are benchmarked.
     """
 
     db: Path

@@ -54,9 +54,9 @@ _PUT, _ROLLBACK = b"PR"
 class StoreKind(Struct, frozen=True):
     """The parameters of a store that is generated for the benchmark.
 
-    - `value_length`: the size of values. Up to 255 bytes, they are stored in the write CF.
-    - `share`: the benchmark's requested row count is divided by this number.
-    - `versions`: the maximum number of MVCC versions per row; the minimum is 1.
+    - `value_length`: the size of each value. Values of up to 255 bytes go in the write CF.
+    - `share`: scales the store down; with 4, it gets a quarter of the rows the user asked for.
+    - `versions`: each row gets between one and this many MVCC versions.
     - `is_cold`: all data is in one RocksDB level, as after a full compaction.
     - `is_mixed`: keys and values vary in length; the module `mixed_rows` generates them.
     - `region_rows`: the number of rows per Region, or None for a store of 16 Regions.
@@ -288,7 +288,10 @@ def _encoded(raw_keys: U8) -> U8:
 
 
 def _uvarints(numbers: U64) -> U8:
-    """Encode numbers of 57 to 63 bits, such as current TSOs, as varints of nine bytes each."""
+    """Encode each timestamp (TSO) as a varint, and return a matrix with one varint per row.
+
+    Every varint is nine bytes long, so the numbers must have 57 to 63 bits, as present-day TSOs do.
+    """
     shifts = np.arange(0, 63, 7, dtype=np.uint64)
     digits: U8 = (numbers[:, None] >> shifts & np.uint64(0x7F)).astype(np.uint8)
     digits[:, :-1] |= 0x80
@@ -309,7 +312,10 @@ def _big_endian(numbers: U64) -> U8:
 
 
 def _joined(count: int, *parts: U8 | bytes) -> U8:
-    """Concatenate byte matrices side by side. A `bytes` part is repeated in every row."""
+    """Build `count` byte strings by concatenating `parts`, and return them as rows of a matrix.
+
+    A part is either a matrix with one row per string, or `bytes` that all the strings share.
+    """
     columns = [
         np.broadcast_to(np.frombuffer(part, np.uint8), (count, len(part)))
         if isinstance(part, bytes)

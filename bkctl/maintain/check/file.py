@@ -253,7 +253,7 @@ class PairCheck:
 
 
 class _Batches:
-    """Combines the records of several blocks into batches large enough for vectorized checks."""
+    """Collects the records of an SST file, and checks them in large batches for speed."""
 
     def __init__(self, checker: EntryChecker, problems: DamageList, advance: Advance) -> None:
         self._checker, self._problems, self._advance = checker, problems, advance

@@ -89,7 +89,7 @@ class _Gap(Struct, frozen=True):
     up_to: bytes | None
 
     def may_hold(self, default_key: bytes) -> bool:
-        """Return whether these corrupt blocks could contain any MVCC version of the key."""
+        """Return whether this corrupt key range could contain `default_key`, at any timestamp."""
         user_key = default_key[:-TS_SIZE]
         begins = user_key + b"\xff" * TS_SIZE > self.after
         return begins and (self.up_to is None or user_key + bytes(TS_SIZE) <= self.up_to)
@@ -99,10 +99,10 @@ _Chunk = tuple[Sequence[bytes], _Gap | None]
 
 
 class _KeyStream:
-    """A cursor over the keys of an SST file that skips corrupt blocks.
+    """A cursor over the keys of an SST file. It skips corrupt SST blocks.
 
-    `head` is the current key. The cursor remembers the key ranges that it skipped just before
-    `head`.
+    `head` is the current key, or None at the end of the file. `may_have_lost` tells whether a key
+    that was not found could have been in a skipped block.
     """
 
     def __init__(self, chunks: Iterator[_Chunk]) -> None:
@@ -128,15 +128,16 @@ class _KeyStream:
             self.head = next(self._keys, None)
 
     def may_have_lost(self, default_key: bytes) -> bool:
-        """Return whether a missing key may have been in a corrupt block that was just skipped."""
+        """Return whether `default_key` could be in a corrupt SST block right before the cursor."""
         return any(gap.may_hold(default_key) for gap in self._gaps)
 
 
 def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chunk]:
-    """Yield the keys of an SST file block by block, skipping corrupt blocks.
+    """Read an SST file, and yield (keys, gap) for each readable data block.
 
-    `pick` derives the keys to yield from a block's keys and values. Each item is a pair: those
-    keys, and the key range of the corrupt blocks just before the block (None if there are none).
+    `keys` is the result of `pick(block_keys, block_values)`. `gap` is normally None. If corrupt
+    blocks were skipped to reach this block, it is their key range. If the file ends with corrupt
+    blocks, the last item has a gap and no keys.
     """
     last = b""
     gap_start: bytes | None = None
@@ -161,10 +162,10 @@ def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chu
 
 
 def _differences(wanted: _KeyStream, present: _KeyStream) -> Iterator[tuple[bytes, bool]]:
-    """Yield (key, is_wanted) for each key that is in only one of two sorted key streams.
+    """Compare two sorted key streams, and yield each key that only one of them has.
 
-    `is_wanted` is True if the key is in `wanted`. Keys that may be in a corrupt block of the other
-    stream are skipped.
+    Yield (key, True) for a key only in `wanted`, and (key, False) for a key only in `present`. A
+    key is not reported if a corrupt SST block could explain its absence.
     """
     while (want := wanted.head) is not None or present.head is not None:
         have = present.head

@@ -8,12 +8,12 @@ from enum import Enum
 class DifferenceCause(str, Enum):
     """The reason why a key differs between a backup chain and the store it is compared with.
 
-    `CHANGED_SINCE` and the members after it do not necessarily mean that a backup is wrong: the
-    store may have changed after the backup.
+    The `*_SINCE` causes do not prove that the backup is wrong: the key may have been changed,
+    deleted or expired after the backup.
 
-    `GONE` and `GONE_UNCOMMITTED` are provisional, and mean that the store has no version of the
-    key. The GC safe point later decides whether such a key counts as deleted after the backup or as
-    a real difference.
+    `GONE` and `GONE_UNCOMMITTED` mean that the store has no version of the key. They never reach
+    the user: `add_up_chain` replaces them with a final cause. That cause depends on whether GC
+    could have removed a key that was deleted after the backup.
     """
 
     COLLECTED = "collected"

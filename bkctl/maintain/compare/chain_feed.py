@@ -27,10 +27,9 @@ _Newest = dict[bytes, tuple[int, bytes, bytes]]
 
 
 class ChainFeed(BackupFeed):
-    """A sorted stream with the newest record of each key in a backup chain.
+    """Reads a full backup and its incremental backups as one sorted stream of records.
 
-    The backups are passed oldest first. `suffix` is the length of the timestamp at the end of each
-    key.
+    If several backups have the same key, only the newest record counts.
     """
 
     def __init__(
@@ -75,8 +74,8 @@ class ChainFeed(BackupFeed):
     def newest(self, user_key: bytes) -> Record | None:
         """Return a key's newest record in the backup chain, or None if no backup has the key.
 
-        The record may be a delete. It is cached only from the `take` call that passes the key until
-        the `forget` call for that key, so call this between the two.
+        The record may be a delete. Only keys that are currently being compared can be looked up:
+        those that `take` has already read and `forget` has not yet released.
         """
         found = self._find(user_key)
         return None if found is None else (found[1], found[2])

@@ -70,9 +70,10 @@ def read_chain(
 
 
 def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
-    """Return whether the GC safe point is later than `end_ts`, or None if that is unknown.
+    """Return whether TiKV's GC safe point has passed `end_ts`, the end of the backup.
 
-    `ask` returns the safe point. It is called only if `end_ts` is old enough for GC.
+    `ask` fetches the safe point; if it returns None (unknown), so does this function. For a backup
+    too recent for GC to have reached, return False without calling `ask`.
     """
     if physical_ms(end_ts) > time.time() * 1000 - _LEAST_GC_LIFE_MS:
         return False
@@ -165,10 +166,10 @@ def _file_start_key(file: BackupFile) -> bytes:
 
 
 def _uncertain_commits(chain: Chain) -> Iterator[UncertainCommits]:
-    """Yield the key ranges in which a backup of the chain may have missing or extra commits.
+    """Yield the key ranges that were backed up from a replica that may have been inaccurate.
 
-    These are the Regions that were backed up without a Raft quorum, or with uncommitted Raft log
-    entries.
+    A Region that had no Raft quorum may lack some commits. A Region whose uncommitted Raft log
+    entries were applied may have extra commits.
     """
     regions: dict[int, list[KeyRange]] = {}
     for backup in chain.backups:

@@ -152,7 +152,7 @@ def _compare_raw(store: Feed, backup: BackupFeed, advance: Advance) -> Found:
 
 
 class _TxnComparison:
-    """Compares transactional data: first the write records, then their default CF values."""
+    """Compares a backup's transactional data with a store's, in the write and default CFs."""
 
     def __init__(self, store: StoreFeed, backup: BackupFeed, advance: Advance) -> None:
         self._store, self._backup = store, backup

@@ -105,7 +105,7 @@ class _Layers:
         self._chain = chain
 
     def read(self, family: str) -> list[Iterator[Chunk]]:
-        """Return one iterator per backup over the records of a column family."""
+        """Return a list with one iterator per backup, each over its records in the CF `family`."""
         return [self._read(layer, family) for layer in self._chain.layers]
 
     def _read(self, layer: Layer, family: str) -> Iterator[Chunk]:
@@ -135,10 +135,10 @@ class _Layers:
 
 
 class CauseFinder:
-    """Determines why keys differ between a chain and a store; keys must be passed in order.
+    """Explains why a key differs between a backup chain and a store, using its MVCC history.
 
-    `upper` is the exclusive upper data key of the compared range. Methods raise CorruptionError if
-    the store is corrupt.
+    Ask about keys in ascending order. They must be below `upper`, the RocksDB key at which the
+    compared range ends. Methods raise CorruptionError if the store is corrupt.
     """
 
     def __init__(
@@ -189,10 +189,10 @@ class CauseFinder:
         return any(doubt.is_of(cause, raw_key, commit_ts) for doubt in self._chain.doubts)
 
     def _newest_change(self, user_key: bytes) -> tuple[int, bool]:
-        """Find when the store last put or deleted a key, and return (timestamp, changed later).
+        """Look up a key's puts and deletes in the store, and return (commit_ts, has_newer).
 
-        The timestamp is that of the last change up to the backup's end, or 0 if there is none. The
-        second value says whether the key also changed after the backup's end.
+        `commit_ts` belongs to the last put or delete up to the backup's end timestamp; it is 0 if
+        there is none. `has_newer` is True if the key was also put or deleted after that timestamp.
         """
         has_newer = False
         for commit_ts, value in self._histories.of(user_key):
@@ -268,9 +268,9 @@ class Histories:
         self._take()
 
     def _take(self) -> bool:
-        """Read the next batch of the store's records into the buffer.
+        """Replace the buffered records with the next batch from the store, and return True.
 
-        Return False if the scan has ended; the previous batch then stays in the buffer.
+        If there are no more records, leave the buffer as it is and return False.
         """
         if self._scan is None or self._has_ended:
             return False

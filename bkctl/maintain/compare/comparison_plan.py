@@ -43,10 +43,10 @@ class Against(Struct, frozen=True):
     """The options of `verify --against`: which stores to compare a backup with, and how.
 
     - `source`, `others`: the first store, and further stores of the same cluster.
-    - `load_regions`: loads the Region map. If it is set, all key ranges that a backup of the
-      store would cover are compared; otherwise only those of the backup's files.
-    - `chooses`: compare each Region with the replica that a backup would read. This is always
-      done if there are several stores.
+    - `load_regions`: loads the list of Regions, which reveals key ranges that the backup
+      missed. Without it, only the key ranges of the backup's files are compared.
+    - `chooses`: pick one replica of each Region by the same rules as `bkctl backup`, and
+      compare with that replica. This is always done if there are several stores.
     - `allow_minority`: accept Regions without a Raft quorum.
     - `safe_point`: returns the GC safe point, or None if it is unknown.
     """
@@ -145,10 +145,10 @@ def plan_comparison(
 def _chain_segments(
     chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
 ) -> _Parts:
-    """Yield the key ranges in which to compare an entire backup chain with a store.
+    """Plan the comparison of a whole backup chain with a store.
 
-    Each range comes with a copy of `snapshot` that selects all of the store's data in that range up
-    to the chain's end, rather than only the newest backup's time range.
+    Yield (key range, settings for reading that range from the store). The settings are based on
+    `snapshot`, but start at timestamp 0, because a chain also holds the data of its full backup.
     """
     decided = sorted(chain.decided_locks, key=_lock_key)
     for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
@@ -158,10 +158,11 @@ def _chain_segments(
 def _single_backup_segments(
     segments: Iterable[ComparedRange], snapshot: SnapshotSpec, report: Report | None
 ) -> _Parts:
-    """Prepare key ranges for comparing a backup with a store, without its base backups.
+    """Plan the comparison of one backup, without its base backups, with a store.
 
-    Yield each range with a copy of `snapshot` that has the start timestamp and the resolved
-    transaction locks that the backup used for that range.
+    Yield (key range, settings for reading that range from the store). The settings are based on
+    `snapshot`. They make the store be read as the backup read it: from the same start timestamp,
+    and with the same decisions to commit or roll back locked transactions.
     """
     covered = sorted((report and report.covered) or (), key=_first_key)
     decided = sorted((report and report.decided_locks) or (), key=_lock_key)
@@ -257,9 +258,9 @@ def _planned(
     report: Report | None,
     is_raw: bool,
 ) -> list[_Keys]:
-    """Return the raw key ranges that the backup should cover, according to the Region map.
+    """Return the ranges of user keys that a complete backup of the store would cover.
 
-    The list is empty if no Region map is available.
+    They are computed from the list of Regions. Return an empty list if that is not available.
     """
     if against.load_regions is None:
         return []
@@ -285,9 +286,9 @@ def _planned(
 
 
 def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
-    """Return the key ranges of an incremental backup that have their own start timestamp.
+    """Return the key ranges that do not start at an incremental backup's overall `start_ts`.
 
-    For example, a range is backed up in full if the base backup did not cover it.
+    For example, a range that the base backup missed is backed up in full, from timestamp 0.
     """
     if report is None or not report.start_ts:
         return []
@@ -299,9 +300,10 @@ def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
 
 
 def _range_start_ts(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
-    """Return the timestamp after which a backup has the changes of a key range.
+    """Return the start timestamp that the backup used for the key range `segment`.
 
-    Return 0 if the range was backed up in full.
+    This is usually `start_ts`, that of the backup as a whole. It is 0 if the range was backed up in
+    full.
     """
     if segment.files:
         own = segment.files[0].start_version
@@ -328,7 +330,10 @@ def _first_key(covered: CoveredKeys) -> bytes:
 
 
 def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
-    """Return the backup's column families, grouping those that are read together."""
+    """Return the groups of column families to compare with the store, one group at a time.
+
+    Transactional data has one group, (write, default). For RawKV, each CF is its own group.
+    """
     if not meta.is_raw_kv:
         return [(WRITE, DEFAULT)]
     named = {raw_range.cf for raw_range in meta.raw_ranges} | {file.cf for file in meta.files}
@@ -336,7 +341,10 @@ def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
 
 
 def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys]:
-    """Return the raw key ranges requested for the backup, or all keys if they are not recorded."""
+    """Return the ranges of user keys that the user asked to back up, as (start, end) pairs.
+
+    If the backup does not record them, return one range that covers all keys.
+    """
     if meta.raw_ranges:
         return [
             (raw_range.start_key, raw_range.end_key)

@@ -19,10 +19,10 @@ SHOWN_DIFFERENCES = 10
 
 
 class KeyDifference(Struct, frozen=True):
-    """A raw user key that differs between a backup and a store.
+    """One key whose data in a backup does not match its data in the store.
 
-    `what` describes the difference. `cause` is its reason, which is determined only when an entire
-    backup chain is compared.
+    `what` says how the data differs, for example that the store does not have the key. `cause` says
+    why. It is None unless the backup was compared together with its base backups.
     """
 
     raw_key: bytes
@@ -60,11 +60,11 @@ class DifferenceCounter:
 
 
 class Since(Struct, frozen=True):
-    """Counts of keys that cannot be compared, because the store changed them after the backup.
+    """Counts of keys that cannot be verified, because the store no longer has their old state.
 
-    - `changed`: keys of which the store has only a newer version.
-    - `gone`: keys that the store no longer has; it is unknown whether they were deleted
-      before or after the backup.
+    - `changed`: keys for which the store has only versions newer than the backup.
+    - `gone`: keys of which the store has no version at all. They may have been deleted after
+      the backup and then garbage-collected.
     - `expired`: RawKV keys whose TTL has ended.
     """
 
@@ -126,13 +126,12 @@ def add_up(alone: Iterable[Count]) -> Differences:
 def add_up_chain(
     alone: Differences, counted: Sequence[Counts], is_collected: bool | None
 ) -> Differences:
-    """Combine the results of comparing each key range of a backup chain with a store.
+    """Add up the differences between a backup chain and a store over all key ranges.
 
-    `counted` has the differences of each range by cause. `alone` has the differences in ranges that
-    were compared without the base backups.
-
-    `is_collected` says whether the GC safe point is after the backup's end. If it is None, the
-    answer is inferred from keys whose only versions in the store are newer than the backup.
+    - `alone`: the differences in ranges where only the newest backup could be compared.
+    - `counted`: for each other range, its differences grouped by cause.
+    - `is_collected`: whether the GC safe point has passed the backup's end, or None if unknown.
+      If unknown, it counts as passed if some key has only versions newer than the backup.
     """
     if is_collected is None:
         is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)

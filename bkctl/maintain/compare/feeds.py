@@ -91,9 +91,9 @@ class BackupFeed(Feed):
         self._long_values = Feed(iter(long_values), TS_SIZE)
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """Iterate over the backup's default CF values for the keys up to `user_key`.
+        """Iterate over the backup's default CF values for all keys up to and including `user_key`.
 
-        The write CF records of these keys must already have been consumed with `take`.
+        Call `take(user_key)` first, to read the write CF records that refer to these values.
         """
         return self._long_values.take_all(user_key)
 
@@ -123,9 +123,9 @@ class StoreFeed(Feed):
                 yield segment.keys.tolist(), segment.values.tolist()
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """Yield the store's default CF values for the keys up to `user_key`.
+        """Yield the store's default CF values for all keys up to and including `user_key`.
 
-        The write CF records of these keys must already have been consumed with `take`.
+        Call `take(user_key)` first, to read the write CF records that refer to these values.
         """
         count = bisect_right(self._default_keys, user_key + b"\xff" * TS_SIZE)
         wanted, self._default_keys = self._default_keys[:count], self._default_keys[count:]
@@ -184,10 +184,10 @@ def file_chunks(
 
 
 def common_bound(feeds: Iterable[Feed]) -> bytes | None:
-    """Return the highest user key that all of the sorted record streams have buffered up to.
+    """Return the user key up to which the sorted streams can be compared without reading more.
 
-    The streams can be compared up to this key without reading more. Return None if all streams have
-    ended.
+    Empty buffers are refilled first. If one stream's buffer then ends at key `c` and another's at
+    `f`, the result is `c`. Return None if all streams have ended.
     """
     reached = [feed.last_user_key() for feed in feeds if feed.fill()]
     return min(reached, default=None)

@@ -28,11 +28,12 @@ class Layer(Struct, frozen=True):
 
 
 class UncertainCommits(Struct, frozen=True):
-    """A key range in which a backup may be missing commits, or may have extra ones.
+    """Keys that were backed up from a replica that may not have matched the rest of its Region.
 
-    This concerns commits in the time range `(start_ts, end_ts]`. `cause` is `MINORITY` if commits
-    may be missing because the Region had no Raft quorum. It is `UNCOMMITTED` if there may be extra
-    commits from uncommitted Raft log entries.
+    The doubt applies to commits in `(start_ts, end_ts]`, and `cause` gives its reason:
+
+    - `MINORITY`: the Region had no Raft quorum, so the backup may lack commits.
+    - `UNCOMMITTED`: uncommitted Raft log entries were applied, so it may have extra commits.
     """
 
     cause: DifferenceCause
@@ -41,10 +42,10 @@ class UncertainCommits(Struct, frozen=True):
     end_ts: int
 
     def is_of(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
-        """Return whether this commit is among the possibly missing or extra commits of a backup.
+        """Return whether `cause` can explain a wrong version of `raw_key` at `commit_ts`.
 
-        It is if the key and `commit_ts` are within this object's key and time ranges, and `cause`
-        is the reason for the uncertainty.
+        That requires `cause` to equal `self.cause`, the key to be in `self.keys`, and the timestamp
+        to be in `(start_ts, end_ts]`.
         """
         return (
             cause is self.cause
@@ -56,13 +57,13 @@ class UncertainCommits(Struct, frozen=True):
 class ChainPart(Struct, frozen=True):
     """The files of a backup chain that cover one key range, for comparison with a store.
 
-    All fields but `layers` serve to explain why a key differs.
+    `layers` has the files of each backup, oldest backup first. The other fields help to explain the
+    differences that the comparison finds:
 
-    - `layers`: the files of each relevant backup, oldest first.
     - `newest`: the name of the newest backup.
-    - `since`: the timestamp after which the newest backup has the commits of this range.
+    - `since`: the start timestamp of the newest backup for this key range.
     - `doubts`: key and time ranges in which a backup may have missing or extra commits.
-    - `may_be_collected`: whether the GC safe point may be after the chain's end.
+    - `may_be_collected`: the GC safe point may have passed the newest backup's end timestamp.
     - `seen_at`: when the store was read, in Unix seconds.
     """
 
@@ -105,12 +106,12 @@ class SnapshotSpec(Struct, frozen=True):
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored unencoded and without timestamps."""
+        """Whether this is RawKV data before API V2, whose keys have no encoding or timestamp."""
         return has_plain_keys(self.is_raw, self.api_version)
 
     @property
     def has_versions(self) -> bool:
-        """Whether the data is RawKV data with timestamps."""
+        """Whether this is RawKV data in API V2, which keeps timestamped versions of each key."""
         return self.is_raw and not self.has_plain_keys
 
 

@@ -58,8 +58,9 @@ class CopyContext(Struct, frozen=True):
 class BackupCopy:
     """Copies one backup to another repository.
 
-    `own` is the backup's source directory, and `theirs` is its directory in the storage `target`.
-    `kept` counts the files that an earlier run had already copied.
+    The backup is read from the directory `own` and written to the directory `theirs`, which is in
+    the repository `target`. The attribute `kept` counts the files that were skipped because an
+    interrupted copy had already transferred them.
     """
 
     def __init__(
@@ -232,17 +233,18 @@ def _files_to_copy(description: Description) -> Iterator[WantedFile]:
 
 
 def _source_hash(claim: bytes) -> object:
-    """Return which backup an unfinished copy was made from, as the hash of its backupmeta.
+    """Return the hash that identifies the source of an unfinished copy, or None if there is none.
 
-    `claim` is the content of the copy's backup.lock file. Return None if it records no such hash.
+    When a copy starts, it records the hash of the source's backupmeta in the target's backup.lock
+    file. `claim` is the content of that file.
     """
     return settings_in(claim).get(_SETTING)
 
 
 def _identifies_run(claim: bytes | None) -> TypeGuard[bytes]:
-    """Return whether `claim`, the content of a backup.lock file, is unique to one backup.
+    """Return whether `claim`, the content of a backup.lock file, can tell two backups apart.
 
-    The files written by br are not unique, because br writes the same text for all backups.
+    A backup.lock written by br cannot, because br writes the same text for every backup.
     """
     return claim is not None and parse_claim(claim) != Claim()
 

@@ -148,9 +148,12 @@ def _all(
         if backup.state is not BackupState.UNFINISHED
     ]
     if not finished:
-        whose = "" if request.store_id is None else f" of store {request.store_id} alone"
+        of_requested_store = (
+            "" if request.store_id is None else f" of store {request.store_id} alone"
+        )
         raise UsageError(
-            f"{catalog.url}: the repository has no complete backup{whose}; check the URL"
+            f"{catalog.url}: the repository has no complete backup{of_requested_store}; check the "
+            "URL"
         )
     left_out = {
         each.name: "its base backup is missing"

@@ -50,13 +50,13 @@ _QUEUED_PER_JOB = 2
 
 
 class PlannedFile(Struct, frozen=True):
-    """A backup file, or a key range of it, that a restore or merge must fetch.
+    """A backup file that a restore or merge must fetch, and which of its keys are needed.
 
-    - `number`: its position among the files to fetch.
-    - `shown_name`, `object_name`: the file's name in messages, and in the storage.
-    - `window`: the RocksDB data keys `[lower, upper)` to take from the file, or None if the
-      entire file is needed.
-    - `part`: the same range in raw user keys, or None.
+    - `number`: the file's position in the list of files to fetch.
+    - `shown_name`: the file's name in messages.
+    - `object_name`: the file's name in the storage.
+    - `part`: the range of user keys that is needed, or None if the entire file is needed.
+    - `window`: the same range as `part`, encoded as RocksDB keys `[lower, upper)`.
     """
 
     number: int
@@ -289,8 +289,8 @@ class FileFetcher:
     ) -> bytes:
         """Return the SHA-256 of a local file, for comparison with the hash in backupmeta.
 
-        That hash is of the bytes as the backup stores them. `stored` converts the local bytes to
-        that form, by encrypting them if the backup is encrypted.
+        For an encrypted backup, backupmeta has the hash of the ciphertext. Each chunk is therefore
+        passed through `stored` before it is hashed, which encrypts it if necessary.
         """
         digest = hashlib.sha256()
         with path.open("rb", buffering=0) as file:
@@ -310,8 +310,10 @@ class FileFetcher:
             )
         try:
             return self._cipher.at(file.cipher_iv, 0).update
-        except ValueError as e:
-            raise CorruptionError(f"the file cannot be decrypted: backupmeta records {e}") from None
+        except ValueError as invalid_iv_error:
+            raise CorruptionError(
+                f"the file cannot be decrypted: backupmeta records bad data: {invalid_iv_error}"
+            ) from None
 
     def _copy(self, reader: RandomReader, path: Path, file: BackupFile) -> bytes:
         """Download a backup file to `path`, resuming after any bytes that are already there.

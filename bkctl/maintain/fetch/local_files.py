@@ -33,10 +33,10 @@ class LocalFileCache:
     """
 
     def __init__(self, folder: Path, older: Mapping[bytes, Path]) -> None:
-        """Index the files that earlier restores downloaded to `folder`, creating it if necessary.
+        """Create `folder` if necessary, and find the files that earlier restores downloaded to it.
 
-        `older` maps SHA-256 to path for the SST files of the store directory that `restore
-        --update` is updating.
+        `older` lists more files that can be reused, as paths by SHA-256. With `restore --update`,
+        these are the SST files that are already in the target directory.
         """
         self._folder = folder
         self._older = older

@@ -50,9 +50,9 @@ class ScanProgress:
     """
 
     def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:
-        """Prepare to report the progress of a scan of the key ranges `keys` to `advance`.
+        """Set up progress reporting for a scan of a backup; `advance` receives the reports.
 
-        Only the backup files that overlap these ranges count toward the total.
+        `keys` are the key ranges that will be scanned. Files outside them are not counted.
         """
         read = [file for file in files if keys.meets(file.keys)]
         ends = sorted((file.keys.end_key or _AFTER_ALL_KEYS, file.size) for file in read)

@@ -50,13 +50,13 @@ class MergeChain(Struct, frozen=True):
 
     - `backups`: the backups, oldest first.
     - `ranges`: the key ranges to merge; empty if `findings` reports corruption.
-    - `gaps`, `skipped`: the key ranges and Regions that one backup left out and no later
-      backup covered.
+    - `gaps`: the key ranges that one backup left out and no later backup covered.
+    - `skipped`: the Regions that one backup left out and no later backup covered.
     - `complete_keys`: the keys that the chain can restore.
     - `holes`: messages about the keys that the chain cannot restore.
-    - `has_schemas`: the chain contains all of TiDB's meta keys.
-    - `through`: the timestamps up to which the restorable keys have no missing writes.
-    - `lineages`: the states of the source stores, as recorded by the newest backup.
+    - `has_schemas`: the chain contains all of TiDB's meta keys, which hold the table schemas.
+    - `through`: for the restorable keys, the timestamps up to which the chain has every write.
+    - `lineages`: what the newest backup recorded about the state of each store that it read.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -81,7 +81,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored unencoded and without timestamps."""
+        """Whether this is RawKV data before API V2, whose keys have no encoding or timestamp."""
         return has_plain_keys(self.is_raw, self.api_version)
 
     @property
@@ -96,7 +96,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def window(self) -> KeySet:
-        """The key range that the chain's backups were limited to, or all keys if there was none."""
+        """The key range that the user asked to back up; all keys if no range was specified."""
         window = self.last.facts.window
         return ALL_KEYS if window is None else KeySet.of([window])
 
@@ -169,9 +169,10 @@ def read_chain(
 
 
 def _skipped(reports: Sequence[Report], complete_keys: KeySet) -> tuple[Skipped, ...]:
-    """Return the Regions that one backup of a chain skipped and no later backup covers.
+    """Return the Regions that a backup chain is missing because a backup skipped them.
 
-    `reports` are the backups' reports, and `complete_keys` are the keys that the chain can restore.
+    A skipped Region is not returned if a later backup made up for it. `reports` has the report.json
+    of each backup, and `complete_keys` are the keys that the chain can restore.
     """
     had_later = {
         each.region_id
@@ -206,7 +207,7 @@ def _raw_column_family(storage: Storage, links: Sequence[LoadedBackup]) -> str:
 
 
 def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
-    """Return whether the chain contains all of TiDB's meta keys. No other keys are read."""
+    """Return whether the backup chain has a complete, readable set of TiDB's table schemas."""
     covered = tuple(CoveredKeys(keys, 0) for keys in coverage.complete_keys.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False

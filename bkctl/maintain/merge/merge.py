@@ -186,10 +186,10 @@ def _name(request: MergeRequest, chain: MergeChain) -> str:
 
 
 def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
-    """Make a resumed merge split its output SST files in the same way as before the interruption.
+    """Return `chain`, adjusted so that a resumed merge divides its output files as it did before.
 
-    A merge splits files at table boundaries if `chain.has_schemas` is set. If the interrupted merge
-    in `backup_dir` did not do that, return the chain with the flag cleared.
+    If `chain.has_schemas` is set, a merge starts a new SST file for each table. If the interrupted
+    merge in `backup_dir` did not work that way, the returned chain has `has_schemas=False`.
     """
     if backup_dir.read_claim() is None or was_started_by_table(backup_dir, None):
         return chain
@@ -212,7 +212,11 @@ def _claim_or_resume(
 
 
 def _is_abandoned(backup_dir: BackupDir, settings: dict[str, object]) -> bool:
-    """Return whether this merge was left unfinished by a process on this machine that has died."""
+    """Return whether `backup_dir` holds an interrupted merge that can be resumed.
+
+    The process that started it must have run on this machine and be dead, and it must have used the
+    same `settings`.
+    """
     claim = backup_dir.read_claim()
     if claim is None or parse_holder(claim).life() is not Life.GONE:
         return False
@@ -255,12 +259,14 @@ def _chain_hash(chain: MergeChain) -> str:
 def _work_directories(
     request: MergeRequest, storage: Storage, name: str
 ) -> Iterator[tuple[Path, Path]]:
-    """Yield a merge's directories for output files and temporary stores, and remove them on exit.
+    """Create a merge's two temporary directories, and remove them when the `with` block ends.
 
-    If the repository is local, both are inside it, so that backup files can be hard-linked. The
-    temporary stores are kept outside it if `request.work_dir` is set, or if the backups are
-    encrypted, because the stores hold plaintext. A directory that a killed run left outside the
-    repository is removed first.
+    Yield (directory for output files, directory for temporary RocksDB stores). Both are inside the
+    repository if it is local, so that files can be hard-linked. There are two exceptions for the
+    RocksDB stores: `request.work_dir` overrides their location, and they never go into an encrypted
+    repository, because they hold plaintext.
+
+    Temporary directories that a killed merge left outside the repository are removed first.
     """
     staging = storage.staging_dir(name)
     if staging is not None and request.work_dir is None and request.cipher is None:
@@ -312,10 +318,10 @@ def _run(
     listener: Listener,
     is_cancelled: Callable[[], bool],
 ) -> RunResult:
-    """Merge the key ranges that are not yet in `finished`, using the worker processes of `pool`.
+    """Merge the chain's remaining key ranges in the worker processes of `pool`.
 
-    `finished` are the ranges that an interrupted merge completed. The returned range count and file
-    list include them.
+    `finished` lists the ranges that an earlier, interrupted merge completed. They are not merged
+    again, but the returned result includes them and their files.
     """
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
     left = list(subtract_spans(chain.ranges, spans))

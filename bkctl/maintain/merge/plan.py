@@ -135,10 +135,10 @@ def _split(
 def _make_range(
     start_key: bytes, end_key: bytes, inside: Sequence[LayeredFile], *, is_raw: bool
 ) -> MergeRange:
-    """Build the key range `[start_key, end_key)` of a merge, with the files that overlap it.
+    """Return the MergeRange for the keys `[start_key, end_key)`; `inside` are its input files.
 
-    `inside` are those files. The range gets the Region ID and epoch from the name of the newest
-    file that covers `start_key`.
+    Backup file names contain a Region ID and epoch, so the range needs them too. They are copied
+    from the name of the newest input file that covers `start_key`.
     """
     files = tuple(sorted(inside, key=lambda file: file.planned.number))
     at_start = (file for file in files if file.start_key <= start_key)
@@ -169,7 +169,10 @@ class Portions:
         self._next = 0
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """Return the next batch of key ranges to merge, with at most `limit` ranges."""
+        """Return the next batch of key ranges to merge, or an empty list if none remain.
+
+        A batch has at most `limit` ranges.
+        """
         portion: list[BackupRange] = []
         counted: set[int] = set()
         size = 0

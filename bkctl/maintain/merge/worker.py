@@ -43,8 +43,9 @@ class MergeTask(BackupTask, frozen=True):
     """The settings of a merge, as passed to its worker processes.
 
     A worker merges files by loading them into a temporary RocksDB store and backing that store up.
-    Such stores are built in the directory `views[0].db_dir`.
+    That is why this class extends BackupTask.
 
+    - `views[0].db_dir`: the directory in which the temporary stores are built.
     - `local_root`: the repository's directory if the storage is local.
     - `layered`: the temporary store that is currently being backed up.
     """
@@ -53,11 +54,7 @@ class MergeTask(BackupTask, frozen=True):
     layered: LayeredStore | None = None
 
     def note_current_store(self, view: int) -> None:
-        """Do nothing; a backup uses this hook to report which TiKV store it is reading.
-
-        A merge reads backup files rather than a store. The worker reports the names of those files
-        when it builds its temporary store.
-        """
+        """Do nothing: a merge reads backup files, so there is no TiKV store to report."""
 
     def open_view(self, view: int) -> Database:
         if self.layered is None:

@@ -27,9 +27,9 @@ Pair = tuple[BackupFile, ...]
 class Subset(Struct, frozen=True):
     """A fraction of a backup's files to verify, so that verification can be spread over days.
 
-    Each file is assigned a number from 0 to `ring - 1`. The subset has the files of `width`
-    consecutive numbers, starting at `start` and wrapping around to 0. `text` describes the subset
-    in output.
+    The files are distributed over `ring` buckets, numbered from 0. The subset is `width`
+    consecutive buckets, beginning with bucket `start`. For example, ring=7, start=6 and width=2
+    select buckets 6 and 0. `text` is how the subset is shown to the user.
     """
 
     start: int

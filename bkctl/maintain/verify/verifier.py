@@ -310,13 +310,13 @@ class Verifier:
         )
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
-        """Check that a backup's base backups exist and cover its keys.
+        """Check that the backups on which an incremental backup builds exist and cover its keys.
 
-        Return the findings about base backups, the gaps in the chain, and the keys that it never
-        covered.
+        Return (missing or corrupt base backups, messages about gaps in the chain, keys that no
+        backup of the chain covered).
 
-        Two kinds of incremental backup need no base: one with explicit timestamps and no recorded
-        base, and one taken by br whose own directory is the storage URL.
+        A missing base is not reported if the backup was taken with explicit timestamps and names no
+        base. Nor is it reported if the storage URL points directly at a single br backup.
         """
         chains = self._read_catalog().chains
         backup = chains.look_up(name)

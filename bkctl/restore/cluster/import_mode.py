@@ -21,10 +21,10 @@ def undisturbed(
     windows: Sequence[KeyRange],
     warn: Callable[[str], None],
 ) -> Iterator[None]:
-    """Pause PD's schedulers and put the stores in import mode until the block ends.
+    """Pause PD's schedulers and put the TiKV stores in import mode during a `with` block.
 
-    `windows` are the key ranges to be restored, and `urls` are the addresses of PD. Signals are
-    ignored while the normal settings are being restored.
+    `windows` are the key ranges to be restored, and `urls` are the addresses of PD. On exit, both
+    changes are undone; signals such as Ctrl-C cannot interrupt that.
     """
     first = windows[0].start_key if windows else b""
     last = windows[-1].end_key if windows else b""

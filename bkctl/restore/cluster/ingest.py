@@ -74,9 +74,10 @@ class Loader(Struct, frozen=True):
             file.path.unlink()
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
-        """Prepare an SST file that fits in one Region for upload to TiKV.
+        """Return the upload to send to TiKV for an SST file whose keys are all in one Region.
 
-        The upload gets the additional table properties from which TiKV estimates Region sizes.
+        The upload is the file plus the RocksDB table properties that TiKV needs to estimate the
+        Region's size.
         """
         sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
         has_versions = family == WRITE and not self.has_plain_keys

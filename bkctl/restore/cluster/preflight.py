@@ -49,15 +49,15 @@ class Layout(Struct, frozen=True):
         return self.is_raw and self.api_version != API_V2
 
     def connect(self, pd: PdClient) -> StoreClient:
-        """Return a TiKV client that can locate the Regions of keys in this format."""
+        """Return a TiKV client that is configured for the backup's API version and key encoding."""
         return StoreClient(pd, self.modes[0][0], is_raw=self.has_plain_keys)
 
     @property
     def modes(self) -> tuple[tuple[int, KeyRange], ...]:
-        """The key ranges in which TiKV can store the backup's data, as (API version, range) pairs.
+        """Which API version to use in TiKV requests for which keys, as (version, key range) pairs.
 
-        API V2 reserves key prefixes for RawKV, transactional and TiDB data. Requests for keys in a
-        range must use that range's API version. Before API V2, a single range covers all keys.
+        Before API V2 there is one pair, which covers all keys. In an API V2 cluster, the version
+        depends on the key prefix: for example, TiDB's keys still need V1 requests.
         """
         if self.api_version != API_V2:
             # V1TTL uses V1 requests.
@@ -158,11 +158,11 @@ def check_empty(
                 raise _not_empty(f"still has MVCC versions of deleted key {committed}")
 
 
-def _not_empty(what: str) -> UsageError:
+def _not_empty(has_existing_data: str) -> UsageError:
     return UsageError(
-        f"cannot restore into a key range that is not empty: the cluster {what}. Choose another "
-        "range with --start-key and --end-key, or pass --into-nonempty to keep the existing data "
-        "(versions newer than the backup will hide the restored ones)"
+        f"cannot restore into a key range that is not empty: the cluster {has_existing_data}. "
+        "Choose another range with --start-key and --end-key, or pass --into-nonempty to keep "
+        "the existing data (versions newer than the backup will hide the restored ones)"
     )
 
 

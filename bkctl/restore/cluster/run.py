@@ -277,10 +277,11 @@ class _ClusterRestore:
             return
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
-        except UsageError as e:
+        except UsageError as not_empty_error:
             if journal.is_started:
                 raise UsageError(
-                    f"{e}. An earlier run of this restore did not finish: continue it with --resume"
+                    f"{not_empty_error}. An earlier run of this restore did not finish: continue "
+                    "it with --resume"
                 ) from None
             raise
 

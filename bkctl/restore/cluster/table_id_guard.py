@@ -45,13 +45,14 @@ _BY_TIDB = (
 class TableIds(Struct, frozen=True):
     """Detects whether the table IDs in a backup would collide with those of the target cluster.
 
-    TiDB allocates table IDs from a counter in the meta key NextGlobalID.
+    TiDB allocates table IDs from a counter, which it stores in the meta key NextGlobalID. The
+    fields describe the data that is being restored:
 
-    - `has_any`: the restore includes keys that TiDB might read.
-    - `has_ids`: some of those keys contain table IDs.
-    - `has_counter`: the restore includes the counter.
-    - `counted_at`: the commit timestamps of the counter in the backups, oldest first.
-    - `is_foreign`: the IDs may come from a counter that is not in the backups.
+    - `has_any`: it includes keys that TiDB might read.
+    - `has_ids`: it includes keys that contain table IDs.
+    - `has_counter`: it includes NextGlobalID.
+    - `counted_at`: the commit timestamps of NextGlobalID in the backups, oldest first.
+    - `is_foreign`: its table IDs may come from a TiDB whose NextGlobalID was not backed up.
     """
 
     has_any: bool
@@ -102,9 +103,10 @@ class TableIds(Struct, frozen=True):
         Raise ClusterError if it now fails, which means that a TiDB started in the cluster during
         the restore.
         """
-        if problem := self._problem(pd, layout):
+        if table_id_conflict := self._problem(pd, layout):
             raise ClusterError(
-                f"the cluster changed during the restore and must be re-created: {problem}"
+                "the cluster changed during the restore and must be re-created: "
+                f"{table_id_conflict}"
             )
 
     def _problem(self, pd: PdClient, layout: Layout) -> str:
@@ -134,7 +136,10 @@ class TableIds(Struct, frozen=True):
         )
 
     def _is_as_restored(self, pd: PdClient, layout: Layout, now: Reader) -> bool:
-        """Return whether the cluster has the backup's schemas and TiDB has not run since."""
+        """Return whether an earlier restore of this backup wrote the cluster's TiDB metadata.
+
+        Return False if a TiDB has run in the cluster since that restore.
+        """
         counter = read_next_global_id(now)
         if not any(
             read_next_global_id(Reader(layout, pd, ts))
@@ -157,10 +162,10 @@ def read_next_global_id(reader: Reader, keyspace: bytes = b"") -> bytes | None:
 
 
 def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
-    """Return whether a backup proves that its source cluster had no TiDB.
+    """Return whether the absence of NextGlobalID from a backup proves that there was no TiDB.
 
-    The caller has found that the backup does not contain NextGlobalID, a meta key that every TiDB
-    writes. That is proof only if the backup would have included the key.
+    Every TiDB writes the meta key NextGlobalID. Its absence is proof only if the backup `oldest`
+    covered that key, and so would contain it if it had existed.
     """
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()
@@ -174,9 +179,9 @@ def _has_any(backup: BackupSnapshot, keys: KeySet) -> bool:
 
 
 def _settings(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key range of the table mysql.tidb, which a running TiDB updates every minute.
+    """Yield the (start, end) keys of the table mysql.tidb, if the cluster has that table.
 
-    A change in this range shows that a TiDB has run in the cluster.
+    A running TiDB updates the table every minute, so a change in it shows that a TiDB has run.
     """
     schemas = SchemaReader(reader.pairs)
     for database in schemas.databases:

@@ -106,10 +106,10 @@ class ReadBack(Struct, frozen=True):
         return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
 
     def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
-        """Return a key range's key count, size and checksum as recorded in backupmeta.
+        """Return a key range's expected key count, size and checksum, taken from backupmeta.
 
-        Return None if backupmeta has no totals for exactly the data that a client would read in
-        this range.
+        backupmeta has totals only per file. Return None if those cannot be used, for example
+        because only part of a file was restored, several backups overlap, or keys may have expired.
         """
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}

@@ -54,16 +54,16 @@ class TargetDirectory(Struct, frozen=True):
                 f"cannot update {self.path}: it was restored with a different key range. Pass the "
                 "same --start-key and --end-key, or restore into a new directory with --to"
             )
-        last, asked = held.backups[-1], wanted.backups[-1]
-        is_later = (last.end_ts or 0) > (asked.end_ts or 0)
-        if is_later or not last.has_same_source(asked):
-            why = (
+        last, requested = held.backups[-1], wanted.backups[-1]
+        is_later = (last.end_ts or 0) > (requested.end_ts or 0)
+        if is_later or not last.has_same_source(requested):
+            is_newer_or_unrelated_to = (
                 "ends later than" if is_later else "is from a different cluster, store or mode than"
             )
             raise UsageError(
-                f"cannot update {self.path}: it holds backup {last.name}, which {why} "
-                f"{asked.name}. Restore into a new directory with --to, or remove the directory "
-                "first"
+                f"cannot update {self.path}: it holds backup {last.name}, which "
+                f"{is_newer_or_unrelated_to} {requested.name}. Restore into a new directory with "
+                "--to, or remove the directory first"
             )
         return held.backups == wanted.backups
 
@@ -115,11 +115,11 @@ def planned_contents(plan: RestorePlan, request: RestoreRequest) -> RestoredCont
 def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
     """Yield a temporary directory next to the target, in which the restored store is built.
 
-    The directory is cleaned up afterwards. If the restore fails, parent directories that were
-    created for it are removed too.
+    On exit, the directory is removed, except for the backup files downloaded into it. Those are
+    kept for the next attempt, and `notify` receives a message that says where. To remove them too,
+    the caller closes the yielded directory.
 
-    Unless the caller has closed the directory, downloaded files are kept for the next restore to
-    the same target. `notify` then receives a message about them.
+    If the restore fails, any parent directories that were created for the target are removed.
     """
     created_parents: list[Path] = []
     parent = target.path.parent
@@ -164,8 +164,8 @@ def publish(db_dir: Path, target: TargetDirectory) -> None:
         with interrupts.settling():
             os.rename(db_dir, path)
             _sync(path.parent)
-    except UsageError as e:
-        raise StorageError(f"{e}; nothing was restored") from None
+    except UsageError as cannot_update_error:
+        raise StorageError(f"{cannot_update_error}; nothing was restored") from None
     except OSError as e:
         if e.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
             raise StorageError(

@@ -89,12 +89,12 @@ def put_back(
 
     This implements `restore --as-new`. With `dry_run`, only count the keys that differ.
 
-    UsageError is raised before anything is changed. If ClusterError is raised, a restore that fits
-    in one transaction has changed nothing. A larger restore keeps the keys written so far, and
-    continues when it is run again.
+    After a UsageError, the cluster is unchanged. After a ClusterError, it is unchanged if the
+    restore fits in one transaction. Otherwise the keys written so far stay, and running the restore
+    again completes it.
 
-    With API V2, TiDB's keys and the keys in keyspaces are restored in separate steps (one per range
-    in `Layout.modes`), and an error in one step does not undo the earlier ones.
+    An API V2 cluster is an exception even for a small restore: TiDB's keys and the keys in
+    keyspaces are written in separate steps, and a failed step does not undo an earlier one.
     """
     started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
@@ -181,10 +181,9 @@ class _OverwriteRun:
         self._passage = ScanProgress(chain.files, self._scope.keys, advance)
 
     def count(self) -> int:
-        """Count the keys in the cluster that differ from the backup, without writing (a dry run).
+        """Do a dry run of `write`: count the keys that differ from the backup in `self.counts`.
 
-        The totals are stored in `self.counts`. Always return 0, where `write` returns a commit
-        timestamp.
+        Return 0 as the commit timestamp, because nothing is committed.
         """
         for part in self._parts():
             part.wait_for_locks(self.ts)
@@ -193,7 +192,7 @@ class _OverwriteRun:
         return 0
 
     def write(self) -> int:
-        """Reset every key that differs in the cluster to its state in the backup.
+        """Overwrite or delete the cluster's keys that differ from the backup, so that they match.
 
         Return the highest commit timestamp, or 0 if nothing was written or the data is RawKV.
         """
@@ -313,9 +312,10 @@ class _OverwriteRun:
 
 
 class _Part(Struct, frozen=True):
-    """Compares and writes the keys of a restore whose requests use the same TiKV API version.
+    """Compares a set of key ranges with the backup, and writes the differences to the cluster.
 
-    With API V2, TiDB's keys still need V1 requests, so one restore can have several such groups.
+    All of its requests use one TiKV API version. A restore into an API V2 cluster can need several
+    `_Part` objects, because TiDB's keys need V1 requests and other keys need V2 requests.
     """
 
     chain: ChainReader

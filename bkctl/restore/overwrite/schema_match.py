@@ -46,14 +46,14 @@ class OverwriteScope(Struct, frozen=True):
         found = {table.id: table for database in own for table in schemas.tables(database)}
         for table in self.tables:
             current = found.get(table.id)
-            what = (
+            schema_change = (
                 "the table was dropped or moved to another database"
                 if current is None
                 else change_between(table, current)
             )
-            if what:
+            if schema_change:
                 raise ClusterError(
-                    f"table {table.full_name} was changed during the restore: {what}"
+                    f"table {table.full_name} was changed during the restore: {schema_change}"
                 )
 
 
@@ -126,17 +126,20 @@ def _table_key_ranges(table: TableInfo) -> KeySet:
 def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> TableInfo:
     """Return the cluster's schema for a backed-up table; raise UsageError if it is incompatible."""
     name, now = in_backup.full_name, by_id.get(in_backup.id)
-    leave_out = _LEAVE_OUT.format(name)
+    advice_to_exclude_table = _LEAVE_OUT.format(name)
     if now is None:
         name_exists = any(table.full_name.lower() == name.lower() for table in by_id.values())
-        what = "was truncated, or dropped and re-created," if name_exists else "was dropped"
-        raise UsageError(
-            f"table {name} {what} since the backup; --as-new can restore rows only into the "
-            f"original table, so {leave_out}"
+        was_dropped_or_truncated = (
+            "was truncated, or dropped and re-created," if name_exists else "was dropped"
         )
-    if what := change_between(in_backup, now):
         raise UsageError(
-            f"table {name} has a different schema than in the backup: {what}; {leave_out}"
+            f"table {name} {was_dropped_or_truncated} since the backup; --as-new can restore rows "
+            f"only into the original table, so {advice_to_exclude_table}"
+        )
+    if schema_change := change_between(in_backup, now):
+        raise UsageError(
+            f"table {name} has a different schema than in the backup: {schema_change}; "
+            f"{advice_to_exclude_table}"
         )
     if is_cached(now):
         raise UsageError(
@@ -162,7 +165,10 @@ def _check_fully_covered(table: TableInfo, asked: KeySet, covered: KeySet) -> No
 
 
 def _check_keyspaces(now: Reader, asked: KeySet) -> None:
-    """Raise UsageError if the requested keys include an API V2 keyspace that has its own TiDB."""
+    """Raise UsageError if `asked` includes keys of an API V2 keyspace that a TiDB is using.
+
+    `restore --as-new` cannot check the table schemas in a keyspace. `now` reads the target cluster.
+    """
     for keys in (asked & KeySet((_KEYSPACES,))).ranges if now.layout.api_version else ():
         start = keys.start_key
         while first := next(now.pairs(start, keys.end_key), None):

@@ -234,8 +234,8 @@ class NewTables:
     def finish(self, checked: Sequence[ChosenTable]) -> None:
         """Rename the restored tables to their final names, add foreign keys, and create the views.
 
-        `checked` are the tables that passed their checks; only these are renamed. After this call,
-        the cleanup method `drop` no longer removes them, the sequences or their databases.
+        Only the tables in `checked`, which passed their checks, are renamed. They, the sequences
+        and their databases then count as finished, so a later `drop()` leaves them in place.
         """
         if checked:
             renames = ", ".join(
@@ -255,7 +255,9 @@ class NewTables:
         self._drop_unused(created_databases)
 
     def _drop_unused(self, created_databases: Sequence[str]) -> None:
-        """Drop the databases that were created only for tables that have been left out."""
+        """Drop each database that this restore created but restored nothing
+        into, if it is empty.
+        """
         needed = {each.new_name[0].lower() for each in self.remaining}
         unused = [each for each in created_databases if each.lower() not in needed]
         occupied = {database for database, _ in self.existing((each, "") for each in unused)}

@@ -89,9 +89,10 @@ def _next_ids(table: Table) -> tuple[int, int]:
 
 
 def _raise_row_ids(sql: SqlClient, name: str, table: Table, next_row_id: int) -> None:
-    """Advance the hidden row ID counter of a table that keeps it separate from AUTO_INCREMENT.
+    """Advance a table's `_tidb_rowid` counter to at least `next_row_id`.
 
-    This inserts a row with a high row ID and rolls it back. TiDB keeps the advanced counter.
+    This is needed if the table does not share that counter with AUTO_INCREMENT. It works by
+    inserting a row with a high row ID and rolling back, which does not reset the counter.
     """
     # Explicit values keep the insert from using up an AUTO_INCREMENT value or a sequence's value.
     values = {

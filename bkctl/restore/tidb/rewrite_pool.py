@@ -48,11 +48,10 @@ class RewritePool:
         load: Callable[[Sequence[RecordFile]], None],
         done: Callable[[Slice, SliceMade], None],
     ) -> None:
-        """Rewrite key ranges of backed-up tables with their new IDs, and ingest them as SST files.
+        """Replace the table IDs in backed-up keys with the new tables' IDs, and ingest the result.
 
-        - `slices`: the key ranges. Each starts only when a worker process is free to write its
-          SST files, which limits the files waiting to be ingested.
-        - `load`: ingests one batch of SST files; it is called in the thread pool `threads`.
+        - `slices`: the jobs, one per key range. The next one is taken only when a worker is free.
+        - `load`: ingests a batch of SST files that a worker wrote; it runs in `threads`.
         - `done`: called for each rewritten range, with its row count and size.
 
         On failure, terminate the workers and raise DamagedBackupError, StorageError,

@@ -27,10 +27,12 @@ _BEAT_EVERY = 4096
 class Slice(Struct, frozen=True):
     """A worker job that rewrites one key range of a backed-up table with the new table's IDs.
 
+    The range holds either rows or the entries of one index.
+
     - `old`, `new`: the table's definitions in the backup and in the target cluster.
-    - `part`: selects the old and new key prefix, as an index into `moved_parts(old, new)`.
-    - `start`, `end`: the half-open key range, with the old IDs. It covers either rows or the
-      entries of one index.
+    - `part`: which key prefix to replace. It is a position in the list of (old, new) prefixes
+      that `moved_parts(old, new)` returns.
+    - `start`, `end`: the key range `[start, end)`, as it is in the backup.
     - `ts`: the commit timestamp of the rewritten records.
     - `folder`: the directory for the resulting SST files, which no other job uses.
     """
@@ -94,9 +96,9 @@ class _OpenedChain:
         return self._reader
 
     def part(self, job: Slice) -> MovedPart:
-        """Return the key prefixes, with the old and the new table ID, of the range to rewrite.
+        """Return the key prefix that `job` must replace, together with its replacement.
 
-        Call `reader(job)` first, which clears cached prefixes that belong to another backup.
+        Results are cached. Call `reader(job)` first, which clears the cache if the backup changed.
         """
         if job.new.id not in self._parts:
             self._parts[job.new.id] = moved_parts(job.old, job.new)
@@ -129,10 +131,10 @@ def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
 def _rewrite_pairs(
     reader: ChainReader, part: MovedPart, job: Slice, counts: list[int]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the backup's key-value pairs in `[job.start, job.end)` with the new table's IDs.
+    """Read the job's key range from the backup, and yield its pairs with the new table's IDs.
 
-    The pairs are in key order. `part` has the old and the new key prefix. At the end, `counts` is
-    set to the number of pairs and their size in bytes.
+    `part` says which key prefix to replace, and with what. `counts` is an output parameter: after
+    the last pair, it holds [number of pairs, their size in bytes].
     """
     prefix, cut, renumber = part.new.prefix, len(part.old.prefix), part.renumber
     found = size = 0

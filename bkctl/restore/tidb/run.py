@@ -153,12 +153,12 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
 
 
 class _Moving(Struct, frozen=True):
-    """Maps the rows or one index of a backed-up table to the new table that receives them.
+    """One piece of a table to restore (its rows, or one index), and where that piece goes.
 
     - `chosen`: the table in the backup.
-    - `made`: the definition of the table that was created in the cluster.
-    - `number`: the position of `part` in the list that `moved_parts` returns for the table.
-    - `part`: the old and the new key prefix of the rows or index.
+    - `made`: the definition of the table that was created for it in the cluster.
+    - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
+    - `number`: the position of `part` in the table's `moved_parts` list.
     """
 
     chosen: ChosenTable
@@ -389,11 +389,11 @@ class _TableRestore:
     def _slices(
         self, parts: Sequence[_Moving], borders: Sequence[bytes], folder: Path
     ) -> Iterator[Slice]:
-        """Split the tables' data into key-rewriting jobs of about one Region each, and yield them.
+        """Yield the worker jobs that rewrite the tables' keys, each for about one Region of data.
 
-        Each job gets a fresh commit timestamp when it starts. A concurrent backup of the cluster
-        misses data that has an older timestamp but is not ingested yet, and fresh timestamps keep
-        that amount small.
+        Each job gets its commit timestamp as late as possible, when it is yielded. The reason is
+        that a backup of the target cluster taken between that timestamp and the ingestion would
+        miss the job's data.
         """
         what, numbers = self._request.into.what, count()
         for moving in parts:
