@@ -228,7 +228,9 @@ def test_a_store_whose_backup_fails_is_an_error(
     assert outcome.code == 1
     first, last = outcome.stderr.splitlines()
     assert first.startswith(f"bkctl: measuring only the store {path}")
-    assert last.startswith("bkctl: own store cannot be backed up: Region ")
+    assert last.startswith(
+        "bkctl: the benchmark stopped because own store cannot be backed up: Region "
+    )
     assert "key_is_locked: " in last
 
 

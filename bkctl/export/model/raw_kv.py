@@ -122,7 +122,7 @@ def raw_pairs(
     Timestamps and expiry times are split off into their own columns, as `api_version` requires.
     Raise CorruptionError if the data cannot be decoded.
     """
-    format_keys = key_format.shown
+    format_keys = key_format.format_keys
     if api_version == API_V2:
         tails = Tails.read(keys, values)
         own = ByteStrings(values.data, values.starts, values.lengths - tails.lengths)

@@ -128,7 +128,7 @@ class RowFiles:
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
                 commit_ts = commit_ts[others]
             if len(raw_keys):
-                keys = self._task.key_format.shown(raw_keys)
+                keys = self._task.key_format.format_keys(raw_keys)
                 self._write_rows(table, Pairs(keys, stored, commit_ts))
             return
         self._write_table(table, raw_keys, stored)
