@@ -40,9 +40,9 @@ class GarbageCollection(OptionGroup, frozen=True):
             parser=parse_ts,
             help=(
                 "The cluster's GC safe point, before which old versions may have been removed. "
-                "The backup fails if --end-ts is before the safe point. If only --start-ts is, "
-                "changes are found by comparing the store with the base backup; without a base "
-                "backup, the backup fails."
+                "The backup fails if --end-ts is before the safe point. An incremental backup "
+                "that starts before the safe point finds its changes by comparing the store with "
+                "the previous backup, and fails if there is none."
             ),
         ),
     ] = None

@@ -165,8 +165,8 @@ class Files(OptionGroup, frozen=True):
         option(
             "--key-format",
             help=(
-                "How to write keys that belong to no TiDB table, such as RawKV keys: in "
-                "hexadecimal, as text with backslash escapes, or unchanged (raw)."
+                "Format of keys in the exported files, for data outside TiDB tables such as "
+                "RawKV: hexadecimal, text with backslash escapes, or unchanged bytes (raw)."
             ),
         ),
     ] = KeysAs.HEX
