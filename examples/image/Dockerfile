@@ -6,7 +6,7 @@ RUN python -m venv /opt/bkctl
 COPY pyproject.toml README.md LICENSE /src/
 COPY bkctl /src/bkctl
 # Install only wheels, because the image has no compiler.
-RUN /opt/bkctl/bin/pip install --no-cache-dir --only-binary :all: "/src[s3,azure,dask,cluster,export]" \
+RUN /opt/bkctl/bin/pip install --no-cache-dir --only-binary :all: "/src[s3,azure,dask,cluster,topology,export]" \
     && /opt/bkctl/bin/pip uninstall --yes pip
 
 FROM python:3.13-slim-trixie

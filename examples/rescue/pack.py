@@ -17,7 +17,7 @@ from typing import Any
 from packaging.tags import compatible_tags, cpython_tags
 
 ROOT = Path(__file__).resolve().parents[2]
-EXTRAS = "s3,azure,dask,cluster,export"
+EXTRAS = "s3,azure,dask,cluster,topology,export"
 MINORS = (10, 11, 12, 13, 14)
 """The minor versions of Python 3 that the file supports by default."""
 GLIBC = 28

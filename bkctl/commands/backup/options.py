@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.backup.executors import DaskChoice, Executors
+from bkctl.commands.backup.part_options import Parts
 from bkctl.commands.framework.declare import (
     AllowGaps,
     FromClock,
@@ -32,7 +33,6 @@ from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.parsing.sizes_durations import duration
-from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
@@ -117,53 +117,6 @@ class Naming(OptionGroup, frozen=True):
             ),
         ),
     ] = False
-
-
-class Parts(OptionGroup, frozen=True):
-    """Per-store backups on several machines
-
-    The options for backing up a cluster by running bkctl separately on each store's machine.
-    """
-
-    part: Annotated[
-        bool,
-        option(
-            "--part",
-            help=(
-                "Back up only this machine's store, as part of a cluster backup that bkctl "
-                "seal finalizes. Use the same --name, --end-ts and other options on every "
-                "machine."
-            ),
-        ),
-    ] = False
-    wait: Annotated[
-        str | None,
-        option(
-            "--wait",
-            metavar="SPAN",
-            help=(
-                "With --part, how long to wait for bkctl to run on the other stores' machines, "
-                "such as 30m. bkctl needs their Raft states to decide which store backs up each "
-                "Region."
-            ),
-        ),
-    ] = None
-
-    def check(self, window: Window) -> None:
-        """Check that --part and --wait are used correctly, and raise UsageError if they are not.
-
-        --part requires an absolute --end-ts, and --wait requires --part.
-        """
-        if not self.part:
-            if self.wait is not None:
-                raise UsageError("--wait requires --part; add --part, or remove --wait")
-            return
-        if window.ends_by_clock:
-            raise UsageError(
-                "--part needs an --end-ts that is the same on all machines. Specify a TSO or an "
-                'absolute time. For example, the last full hour is --end-ts "$(date -u '
-                '+%Y-%m-%dT%H:00:00Z)"'
-            )
 
 
 Pd = Annotated[
