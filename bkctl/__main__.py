@@ -23,6 +23,10 @@ def main() -> None:
     # Imports create 80,000 objects and no garbage, so collecting during them is wasted time.
     gc.set_threshold(200_000)
     try:
+        if sys.argv[1:2] == ["__worker"]:  # started over SSH by a command with --topology
+            from bkctl.backup.topology import host_worker
+
+            sys.exit(host_worker.main(sys.argv[2:]))
         from bkctl.cli import app
 
         app(prog_name="bkctl")

@@ -13,7 +13,7 @@ import importlib
 import os
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -250,8 +250,9 @@ class BkctlCommand(TyperCommand):
         # --redact is eager, but an error in another option may be reported before it is parsed.
         redaction.use("--redact" in args or bool(os.environ.get("BKCTL_REDACT")))
         log_file = _peek_option(args, "--log-file", "BKCTL_LOG_FILE")
+        bare_options = getattr(sys.modules[_MODULES[self.name or ""]], "BARE_OPTIONS", {})
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, _with_implied_values(args, bare_options))
         except typer.BadParameter as e:
             name = e.param.name if e.param is not None else None
             if name and e.message and (origin := value_origin(ctx, name)):
@@ -262,6 +263,14 @@ class BkctlCommand(TyperCommand):
             if log_file:
                 log.set_log_file(Path(log_file))
             raise
+
+
+def _with_implied_values(args: list[str], implied: Mapping[str, str]) -> list[str]:
+    """Add the value from `implied` to each of its options that the user typed without a value."""
+    return [
+        f"{arg}={implied[arg]}" if arg in implied and following.startswith("--") else arg
+        for arg, following in zip(args, [*args[1:], "--"], strict=False)
+    ]
 
 
 def _asks_for_json(args: list[str]) -> bool:

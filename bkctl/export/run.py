@@ -17,6 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.backup.model.context import Claimed, RunContext
 from bkctl.backup.worker.messages import BackupTask
@@ -97,7 +98,7 @@ def export(
     request: ExportRequest,
     contents: Contents,
     destination: Destination,
-    executor: LocalExecutor,
+    executor: Executor,
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
@@ -144,7 +145,7 @@ class _ExportRun:
         self._listener, self._is_cancelled = listener, is_cancelled
 
     def run_until_types_fit(
-        self, executor: LocalExecutor, notify: Callable[[str], None]
+        self, executor: Executor, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
         """Export all key ranges, repeating any table whose values did not fit their Parquet types.
 
@@ -161,11 +162,12 @@ class _ExportRun:
             stems = {tables[each].stem for each in found}
             self._destination.remove(file.name for file in files if file.cf in stems)
             result, files = self._run_once(executor, wide, notify)
-        executor.pool.dismiss()
+        if isinstance(executor, _PersistentExecutor):
+            executor.pool.dismiss()
         return result, files
 
     def _run_once(
-        self, executor: LocalExecutor, wide: Wide, notify: Callable[[str], None]
+        self, executor: Executor, wide: Wide, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
         contents, request = self._contents, self._request
         finished = self._destination.keep_finished(contents.ranges, contents.has_plain_keys, wide)
@@ -180,6 +182,7 @@ class _ExportRun:
         ]
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
             replace(contents.tables, tables=tuple(tables)).save(folder / "tables.json")
+            executor.share_file(folder / "tables.json")
 
             def specify(task: BackupTask) -> BackupTask:
                 return _task(task, request, folder / "tables.json", _next_number(files))

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from bkctl.storage.limit import RateLimit, TokenBucket
 
 MASK = "***"
+RELAY = "relay"
+"""The scheme of a directory that a worker reaches through `bkctl.storage.relay`; no URL has it."""
 
 _ALIASES = {"file": "local", "gs": "gcs", "azure": "azblob", "ks3": "s3"}
 _FOR_ALL_CLOUDS = frozenset({"ca", "chunk-size", "endpoint", "retain", "retain-mode", "timeout"})
@@ -123,7 +125,7 @@ class StorageSpec(Struct, frozen=True):
         """The URL with every secret masked, for messages, logs and reports."""
         if self.scheme == "noop":
             return "noop://"
-        if self.scheme == "local":
+        if self.scheme in ("local", RELAY):
             return f"local://{self.path}"
         place = f"{self.scheme}://{self.bucket}" + (f"/{self.prefix}" if self.prefix else "")
         query = "&".join(
@@ -271,6 +273,9 @@ def _open(spec: StorageSpec) -> Storage:
         return LocalStorage(Path(spec.path))
     if spec.scheme == "noop":
         return NoopStorage()
+    if spec.scheme == RELAY:
+        relay = importlib.import_module("bkctl.storage.relay")  # it imports this module
+        return cast(Storage, relay.RelayStorage(spec))
     try:
         module = importlib.import_module(_BACKENDS[spec.scheme])
         opener = cast(Callable[[StorageSpec], Storage], module.open_storage)

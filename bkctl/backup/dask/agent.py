@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dask.messages import Parcel, Question, Refused
 from bkctl.backup.dask.store import WorkerStore
+from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.local_executor import run_range_job
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.errors import BkctlError, CancelledError
@@ -37,17 +38,26 @@ class Numbered(Struct, frozen=True):
     """A batch of key ranges to back up, tagged with a request number to match replies to it."""
 
     number: int
-    job: RangeJob
+    job: RangeJob | StoreJob
 
 
-def run_numbered(job: Numbered, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
+def run_numbered(
+    job: Numbered, emit: Callable[[Any], None], cancelled: Callable[[], bool]
+) -> Rest | None:
     """Back up a batch of key ranges in a worker process, and report progress through `emit`.
 
     Each event is tagged with the number of the request that submitted the batch, because upload
     events can arrive after the worker has started another batch. Return a handle with which to wait
     for the remaining uploads.
     """
-    return run_range_job(job.job, lambda event: emit((job.number, event)), cancelled)
+
+    def emit_numbered(event: Any) -> None:
+        emit((job.number, event))
+
+    if isinstance(job.job, StoreJob):
+        job.job.run(job.job.job, emit_numbered, cancelled)
+        return None
+    return run_range_job(job.job, emit_numbered, cancelled)
 
 
 class Agent:
@@ -59,7 +69,7 @@ class Agent:
     def __init__(self, connection: Connection, pool: WorkerPool) -> None:
         self._connection, self._pool = connection, pool
         self._parent = os.getppid()
-        self._inbox: deque[tuple[int, RangeJob | Question]] = deque()
+        self._inbox: deque[tuple[int, RangeJob | StoreJob | Question]] = deque()
         self._is_cancelled = self._is_disconnected = False
         self.store = WorkerStore(self._must_stop)
 
@@ -92,7 +102,7 @@ class Agent:
 
     def _cancel(self) -> None:
         self._is_cancelled = True
-        waiting = [number for number, request in self._inbox if isinstance(request, RangeJob)]
+        waiting = [number for number, request in self._inbox if not isinstance(request, Question)]
         for number in (*waiting, *(job.number for job in self._pool.queued)):
             self._refuse(number, "the backup was stopped before the job started")
         self._inbox = deque(each for each in self._inbox if each[0] not in waiting)
@@ -101,7 +111,7 @@ class Agent:
     def _refuse(self, number: int, reason: str) -> None:
         self._connection.send((number, JobLost(0, None, reason, Again.NOTHING)))
 
-    def _take(self, number: int, request: RangeJob | Question) -> None:
+    def _take(self, number: int, request: RangeJob | StoreJob | Question) -> None:
         if isinstance(request, Question):
             self._connection.send((number, Parcel(self._answer(request))))
             return

@@ -60,11 +60,18 @@ class Place(Struct, frozen=True):
 class ClusterStore(Struct, frozen=True):
     """A TiKV store in the cluster file: its ID, and its paths on the Dask workers.
 
-    If several entries match a Dask worker, the last one is used.
+    If several entries match a Dask worker, the last one is used. A store whose ID is not known in
+    advance has a `name` for messages; its `id` is then only a number that tells the stores apart.
     """
 
     id: int
     places: tuple[Place, ...]
+    name: str = ""
+
+    @property
+    def label(self) -> str:
+        """How messages refer to the store."""
+        return self.name or f"store {self.id}"
 
     @property
     def path(self) -> Path:

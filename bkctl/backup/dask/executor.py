@@ -14,6 +14,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
@@ -21,9 +22,17 @@ from msgspec.structs import replace
 
 from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.locks import RemoteLockDecisions, decide_locks
-from bkctl.backup.dask.open_stores import Readers, how_to_start, open_remote, open_source
+from bkctl.backup.dask.open_stores import (
+    Readers,
+    StoreFailedError,
+    how_to_start,
+    open_remote,
+    open_source,
+)
 from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
 from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
+from bkctl.backup.dask.store import WorkerStore
+from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.open_store import OpenStore
@@ -32,6 +41,7 @@ from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.names import MAX_WRITER
+from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
 
 GRACE_SECONDS = 30.0
@@ -45,7 +55,7 @@ _STEP_SECONDS = 0.5
 class _Sent(Struct, eq=False):
     """An unfinished batch of key ranges, with the remote process and Dask future that run it."""
 
-    job: RangeJob
+    job: RangeJob | StoreJob
     agent: RemoteAgent
     future: Any
 
@@ -56,6 +66,8 @@ class DaskExecutor:
     All methods must be called from one thread.
     """
 
+    reaches_local_files = False
+
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
     ) -> None:
@@ -65,7 +77,8 @@ class DaskExecutor:
         join.
         """
         self._scheduler, self._stores, self._grace = scheduler, stores, grace
-        self._readers: Sequence[Readers] = ()
+        self._snapshots: list[Sequence[Readers]] = []
+        self._shared_files: list[Path] = []
         # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
         self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
         self._topic = scheduler.subscribe(self._inbox.put)
@@ -76,7 +89,21 @@ class DaskExecutor:
         self._rate_share = 1
         self._decisions: RemoteLockDecisions | None = None
 
+    @property
+    def _readers(self) -> Sequence[Readers]:
+        """The readers of the newest set of store snapshots that is still open."""
+        while self._snapshots and self._snapshots[-1][0].is_over:
+            self._snapshots.pop()
+        return self._snapshots[-1] if self._snapshots else ()
+
     # The Executor interface.
+
+    def share_file(self, path: Path) -> None:
+        """Send a copy of the file to the stores' machines, in place of any earlier shared file."""
+        self._shared_files = [path]
+        for own in self._readers:
+            for agent in own.agents:
+                agent.ask(WorkerStore.receive_file, path, path.read_bytes())
 
     @property
     def busy(self) -> bool:
@@ -109,8 +136,8 @@ class DaskExecutor:
         self._rate_share = max(1, sum(len(own.agents) + len(own.joining) for own in self._readers))
         return max(1, min(sum(own.slots for own in self._readers), parts))
 
-    def submit(self, job: RangeJob) -> None:
-        own = self._readers[job.ranges[0][1].view]
+    def submit(self, job: RangeJob | StoreJob) -> None:
+        own = self._readers[job.view if isinstance(job, StoreJob) else job.ranges[0][1].view]
         own.waiting.append(job)
         self._dispatch(own)
 
@@ -181,28 +208,43 @@ class DaskExecutor:
 
         Raise UsageError if a store has no worker, or a worker runs another bkctl version.
         """
-        for attempt in range(_ATTEMPTS):
-            is_last = attempt == _ATTEMPTS - 1
+        attempts_left = _ATTEMPTS
+        while True:
+            attempts_left -= 1
             try:
                 stores = open_remote(
                     self._scheduler,
                     self._stores,
-                    combined_store_options(options),
+                    # The options differ only in their paths, which `ClusterStore` supplies.
+                    combined_store_options([options[0]] * len(self._stores)),
                     self._grace,
                     is_cancelled,
                     allow_minority=allow_minority,
                 )
-            except WorkerLostError:
-                if is_last:
-                    raise
-                continue  # retry with the remaining workers
-            if is_last or not stores.is_troubled:
+            except StoreFailedError as e:
+                if isinstance(e.cause, WorkerLostError) and attempts_left:
+                    continue  # retry with the remaining workers
+                if is_cancelled() or not self._leave_out(e):
+                    raise e.cause from None
+                attempts_left = _ATTEMPTS
+                continue
+            if not attempts_left or not stores.is_troubled:
                 break
             stores.close()
-        self._readers = stores.readers
-        for own in self._readers:
+        self._snapshots.append(stores.readers)
+        for own in stores.readers:
             self._register_agent(own, own.first.agent)
         return stores
+
+    def _leave_out(self, failed: StoreFailedError) -> bool:
+        """Return whether to continue without a store that cannot be opened, which is then removed."""
+        return False
+
+    def _storage_for(
+        self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
+    ) -> StorageSpec:
+        """Return how an agent's machine opens a storage; `staging` is set if it writes files."""
+        return spec
 
     # Running.
 
@@ -214,9 +256,19 @@ class DaskExecutor:
             agent = min(free, key=lambda each: self._running_jobs(each) / each.slots)
             self._send(own.waiting.popleft(), agent)
 
-    def _send(self, job: RangeJob, agent: RemoteAgent) -> None:
+    def _send(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> None:
         self._tokens += 1
-        token, storage = self._tokens, job.task.storage
+        token = self._tokens
+        future = agent.run(self._adapted(job, agent), self._topic, token)
+        self._sent[token] = _Sent(job, agent, future)
+        future.add_done_callback(lambda _: self._inbox.put((token, [])))
+
+    def _adapted(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> RangeJob | StoreJob:
+        """Return a job with the storage, rate limit and resolved locks that apply to one agent."""
+        if isinstance(job, StoreJob):
+            storage = self._storage_for(agent, job.job.storage, None)
+            return replace(job, job=replace(job.job, storage=storage))
+        storage = self._storage_for(agent, job.task.storage, job.task.staging)
         if storage.rate_limit is not None:
             rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)
             limit = replace(storage.rate_limit, bytes_per_second=rate)
@@ -226,9 +278,7 @@ class DaskExecutor:
         decided = None
         if self._decisions is not None:
             decided = self._decisions.within(brange for _, brange in job.ranges)
-        future = agent.run(replace(job, task=task, decided=decided), self._topic, token)
-        self._sent[token] = _Sent(job, agent, future)
-        future.add_done_callback(lambda _: self._inbox.put((token, [])))
+        return replace(job, task=task, decided=decided)
 
     def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
         """Handle the progress events that a remote machine sent for one backup job.
@@ -343,6 +393,8 @@ class DaskExecutor:
             pass
         self._writers.add(number)
         agent.writer = number
+        for path in self._shared_files:
+            agent.ask(WorkerStore.receive_file, path, path.read_bytes())
 
 
 @contextlib.contextmanager

@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
+from functools import partial
 from typing import TypeVar
 
 from msgspec import Struct, field
@@ -14,16 +15,32 @@ from msgspec import Struct, field
 from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
 from bkctl.backup.dask.scheduler import RESOURCE, DaskWorker, Scheduler
+from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import Each, Election
 from bkctl.cluster.stores import Stores, no_raft_log
-from bkctl.errors import UsageError
+from bkctl.errors import (
+    BkctlError,
+    CorruptionError,
+    SourceError,
+    StorageError,
+    UsageError,
+    WorkerDiedError,
+)
 from bkctl.store.open_store import SourceOptions
 
 _PAUSE_SECONDS = 0.5
 _JOINING_SECONDS = 10.0
 _T = TypeVar("_T")
+
+
+class StoreFailedError(Exception):
+    """One of the stores cannot be opened; `cause` is the error, which names the store."""
+
+    def __init__(self, store: ClusterStore, cause: BkctlError) -> None:
+        super().__init__(str(cause))
+        self.store, self.cause = store, cause
 
 
 class Readers(Struct, eq=False):
@@ -46,7 +63,7 @@ class Readers(Struct, eq=False):
     slots: int
     chosen: Sequence[Choice] = ()
     agents: list[RemoteAgent] = field(default_factory=list)
-    waiting: deque[RangeJob] = field(default_factory=deque)
+    waiting: deque[RangeJob | StoreJob] = field(default_factory=deque)
     joining: dict[str, futures.Future[RemoteAgent]] = field(default_factory=dict)
     tried: set[str] = field(default_factory=set)
     without_agent_since: float | None = None
@@ -95,8 +112,8 @@ def open_remote(
 ) -> RemoteStores:
     """Open the stores of a distributed backup concurrently, and select a replica of each Region.
 
-    Each store is opened on the Dask worker that can run the most jobs for it. Raise UsageError if a
-    store still has no worker after `grace` seconds.
+    Each store is opened on the Dask worker that can run the most jobs for it. Raise
+    StoreFailedError if a store cannot be opened, or still has no worker after `grace` seconds.
     """
     workers = _find_workers(scheduler, stores, grace, is_cancelled)
     opened: list[RemoteAgent] = []
@@ -108,11 +125,17 @@ def open_remote(
         opened.append(source.agent)
         return source
 
+    def ask_store(ask: Callable[[int], _T], number: int) -> _T:
+        try:
+            return ask(number)
+        except (SourceError, CorruptionError, StorageError, WorkerDiedError) as e:
+            raise StoreFailedError(stores[number], e) from None
+
     try:
         with futures.ThreadPoolExecutor(len(stores)) as threads:
 
             def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
-                return list(threads.map(ask, numbers))
+                return list(threads.map(partial(ask_store, ask), numbers))
 
             sources = each(start, range(len(stores)))
             choices = _elect(sources, each, allow_minority)
@@ -138,7 +161,7 @@ def _find_workers(
     grace: float,
     is_cancelled: Callable[[], bool],
 ) -> dict[int, list[DaskWorker]]:
-    """Map each store ID to its Dask workers; raise UsageError if one has none after `grace`
+    """Map each store ID to its Dask workers; raise StoreFailedError if one has none after `grace`
     seconds.
     """
     until = time.monotonic() + grace
@@ -149,14 +172,17 @@ def _find_workers(
             store.id: [worker for worker in scheduler.workers if store.id in worker.slots]
             for store in stores
         }
-        missing_store = next((store for store, own in found.items() if not own), None)
+        missing_store = next((store for store in stores if not found[store.id]), None)
         if missing_store is None:
             return found
         if time.monotonic() >= until or is_cancelled():
-            raise UsageError(
-                f"store {missing_store}: no Dask worker of {scheduler.address} can read it; "
-                f"{how_to_start(scheduler.address, missing_store)}"
+            reason = (
+                "the connection to its host was lost"
+                if missing_store.name
+                else f"no Dask worker of {scheduler.address} can read it; "
+                f"{how_to_start(scheduler.address, missing_store.id)}"
             )
+            raise StoreFailedError(missing_store, UsageError(f"{missing_store.label}: {reason}"))
         pause.wait(_PAUSE_SECONDS)
 
 
@@ -194,14 +220,14 @@ def open_source(
             f"{worker} on {about.host}. Add the path, or remove {RESOURCE}{store.id} from that "
             "worker's --resources"
         )
-    agent = RemoteAgent(scheduler, worker, about, store.id, is_cancelled)
+    agent = RemoteAgent(scheduler, worker, about, store, is_cancelled)
     try:
         source = RemoteSource(agent, own)
         if follows is not None:
             source.follow(follows.first)
             if snapshot_mismatch := difference(source, follows.first, follows.chosen):
                 raise UsageError(
-                    f"store {store.id} on {agent.host}: {snapshot_mismatch}, so this Dask "
+                    f"{store.label} on {agent.host}: {snapshot_mismatch}, so this Dask "
                     "worker cannot take part in the backup"
                 )
     except BaseException:

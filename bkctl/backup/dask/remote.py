@@ -10,9 +10,11 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from msgspec.structs import replace
 
 from bkctl.backup.dask import bridge
+from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.messages import Parcel, Question, Refused
 from bkctl.backup.dask.scheduler import DaskWorker, Scheduler
 from bkctl.backup.dask.store import WorkerStore
+from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -43,7 +45,7 @@ class RemoteAgent:
         scheduler: Scheduler,
         worker: DaskWorker,
         about: bridge.About,
-        store: int,
+        store: ClusterStore,
         is_cancelled: Callable[[], bool],
     ) -> None:
         """Start an agent for `store` on a Dask worker, without waiting for it.
@@ -51,7 +53,7 @@ class RemoteAgent:
         If the agent fails to start, the first call of `ask` raises the error.
         """
         self.worker, self.store, self.host = worker, store, about.host
-        self.slots = worker.slots[store]
+        self.slots = worker.slots[store.id]
         self.writer = self.first_worker = 0
         self._scheduler, self._is_cancelled = scheduler, is_cancelled
         self._lease = scheduler.submit(
@@ -71,18 +73,24 @@ class RemoteAgent:
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
         answer: Any = self._scheduler.result(future, address, self._is_cancelled).open()
         if isinstance(answer, Refused):
-            raise answer.as_error(f"store {self.store} on {self.host}: ")
+            raise answer.as_error(f"{self.store.name or f'{self.store.label} on {self.host}'}: ")
         found: _T = answer
         return found
 
-    def run(self, job: RangeJob, topic: str, token: int) -> Any:
+    def run(self, job: RangeJob | StoreJob, topic: str, token: int) -> Any:
         """Send a batch of key ranges to the remote machine to back up, and return its Dask future.
 
         Progress events are published under the Dask `topic`, tagged with `token` to identify the
         batch.
         """
         return self._scheduler.submit(
-            self.worker.address, self.store, bridge.run_job, self._lease, topic, token, Parcel(job)
+            self.worker.address,
+            self.store.id,
+            bridge.run_job,
+            self._lease,
+            topic,
+            token,
+            Parcel(job),
         )
 
     def cancel(self) -> None:
@@ -144,9 +152,10 @@ class RemoteSource:
         unexpected.
         """
         facts = self._facts = self.agent.ask(WorkerStore.finish)
-        if facts.ident.store_id != self.agent.store:
+        store = self.agent.store
+        if not store.name and facts.ident.store_id != store.id:
             raise SourceError(
-                f"store {self.agent.store} on {self.agent.host}: the directory holds the wrong "
+                f"store {store.id} on {self.agent.host}: the directory holds the wrong "
                 f"store: {facts.path} is store {facts.ident.store_id}; correct the path in the "
                 "--cluster file"
             )

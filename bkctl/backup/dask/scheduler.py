@@ -57,12 +57,15 @@ class Scheduler:
     declare store resources.
     """
 
-    def __init__(self, address: str) -> None:
-        """Connect to `address` (tcp:// or tls://); raise UsageError if that fails."""
+    def __init__(self, address: str, security: Any = None) -> None:
+        """Connect to `address` (tcp:// or tls://); raise UsageError if that fails.
+
+        `security` replaces the TLS settings in Dask's configuration.
+        """
         self.address = address
         self.present: frozenset[str] = frozenset()
         self.workers: tuple[DaskWorker, ...] = ()
-        self._client = _connected(address)
+        self._client = _connected(address, security)
         self._ended = threading.Event()
         run_in_daemon_thread(self._watch)
 
@@ -225,7 +228,12 @@ def _slots(resources: Mapping[str, float], threads: int) -> dict[int, int]:
     }
 
 
-def _connected(address: str) -> Any:
+def import_dask(feature: str, *, has_web_pages: bool = True) -> Any:
+    """Import and return Dask's module `distributed`, with its log output turned off.
+
+    Without `has_web_pages`, schedulers and workers of this process serve nothing over HTTP. Raise
+    UsageError, naming the option `feature`, if Dask is not installed.
+    """
     try:
         import dask
 
@@ -233,15 +241,23 @@ def _connected(address: str) -> Any:
         dask.config.set({"logging.distributed": "critical"})
         import distributed
     except ImportError:
-        raise missing_library("--executor dask://", "distributed>=2024.8") from None
+        raise missing_library(feature, "distributed>=2024.8") from None
     for name in ("distributed", "tornado.application", "asyncio"):
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     warnings.filterwarnings("ignore", module="distributed")
+    if not has_web_pages:
+        dask.config.set({f"distributed.{role}.http.routes": [] for role in ("scheduler", "worker")})
+    return distributed
+
+
+def _connected(address: str, given_security: Any) -> Any:
+    distributed = import_dask("--executor dask://")
 
     def connect() -> Any:
-        untyped: Any = distributed
-        security = untyped.Security(require_encryption=True) if address[:3] == "tls" else None
-        return untyped.Client(
+        security = given_security
+        if security is None and address[:3] == "tls":
+            security = distributed.Security(require_encryption=True)
+        return distributed.Client(
             address, timeout=_CONNECT_SECONDS, security=security, set_as_default=False
         )
 

@@ -4,23 +4,28 @@ adapt jobs to it.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct, structs
 
 from bkctl.backup.dispatch import unchanged_files as changes
+from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
+from bkctl.errors import WorkerDiedError
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.regions.plan import BackupRange
+from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
@@ -60,6 +65,7 @@ class WorkerStore:
         self._held = ExitStack()
         self._staging: Path | None = None
         self._place = ""
+        self._received: dict[Path, Path] = {}
         self._tasks: tuple[BackupTask, BackupTask] | None = None
 
     def open(self, options: SourceOptions, place: str) -> bool:
@@ -135,11 +141,26 @@ class WorkerStore:
             if parse_lock(value).blocks(decode_data_key(data_key), end_ts)
         ]
 
-    def localise(self, job: RangeJob) -> RangeJob:
+    def owns_file(self, path: Path) -> bool:
+        """Return whether this machine has a file at `path` that belongs to this process's user."""
+        try:
+            return path.stat().st_uid == os.geteuid()
+        except OSError:
+            return False
+
+    def receive_file(self, path: Path, content: bytes) -> None:
+        """Keep a copy of the coordinator's file `path`, for tasks that have that path in a field."""
+        self._received[path] = self._source.add_file(f"shared-{len(self._received)}", [content])
+
+    def localise(self, job: RangeJob | StoreJob) -> RangeJob | StoreJob:
         """Return a copy of a backup job whose paths are valid on this machine.
 
         The paths are those of the store snapshot, the staging directory and the rate limit file.
         """
+        if isinstance(job, StoreJob):
+            if job.place != self._place:
+                raise WorkerDiedError("the process that held the store snapshot was lost")
+            return job
         if self._tasks is None or self._tasks[0] != job.task:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
         return structs.replace(job, task=self._tasks[1])
@@ -160,7 +181,7 @@ class WorkerStore:
             limit = structs.replace(storage.rate_limit, state=state)
             storage = structs.replace(storage, rate_limit=limit)
         if storage.scheme != "local":
-            if task.cipher is not None:
+            if task.cipher is not None and storage.scheme != RELAY:
                 refuse_work_dir_in(storage.path, source.options.work_dir)
             if self._staging is None:
                 folder = PrivateFolder("bkctl-staging-", source.options.work_dir)
@@ -170,8 +191,17 @@ class WorkerStore:
                 from bkctl.codec.cipher import random_cipher
 
                 staging_cipher = random_cipher()
+        copies: dict[str, Any] = {
+            name: self._received[value]
+            for name, value in structs.asdict(task).items()
+            if isinstance(value, Path) and value in self._received
+        }
         return structs.replace(
-            task, views=views, storage=storage, staging=staging, staging_cipher=staging_cipher
+            structs.replace(task, **copies),
+            views=views,
+            storage=storage,
+            staging=staging,
+            staging_cipher=staging_cipher,
         )
 
     def close(self) -> None:

@@ -7,7 +7,10 @@ Stores are opened, and ranges are read, on the machine that has the store
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Protocol
+
+from msgspec import Struct
 
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask
@@ -16,6 +19,21 @@ from bkctl.cluster.stores import Stores
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.store.open_store import SourceOptions
+
+
+class StoreJob(Struct, frozen=True):
+    """Work other than a backup that must run on the machine of a store.
+
+    - `view`: the store's index.
+    - `place`: identifies the remote store snapshot whose paths `job` contains.
+    - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
+    - `job`: a struct with a field `storage`, which is adapted to the store's machine.
+    """
+
+    view: int
+    place: str
+    run: Callable[[Any, Callable[[Any], None], Callable[[], bool]], None]
+    job: Any
 
 
 class Runner(Protocol):
@@ -51,6 +69,12 @@ class Executor(Runner, Protocol):
 
     Each job backs up key ranges of a single store.
     """
+
+    reaches_local_files: bool
+    """Whether the workers can write to any directory of this machine."""
+
+    def share_file(self, path: Path) -> None:
+        """Make a file of this machine available to the tasks that have its path in a field."""
 
     def open_stores(
         self,

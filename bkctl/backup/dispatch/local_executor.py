@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -39,6 +40,8 @@ def range_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
 class LocalExecutor:
     """A runner of backup jobs in local worker processes, each of which can read any local store."""
 
+    reaches_local_files = True
+
     def __init__(self, pool: WorkerPool, jobs: int, elect: Elect | None = None) -> None:
         """Create an executor that runs up to `jobs` backup jobs at once in the worker pool.
 
@@ -70,6 +73,9 @@ class LocalExecutor:
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
         return self.pool.wait(timeout)
+
+    def share_file(self, path: Path) -> None:
+        """Do nothing, because local workers can read the file where it is."""
 
     def open_stores(
         self,

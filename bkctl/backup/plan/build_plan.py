@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
 
+from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
 from bkctl.backup.model.context import Job, ReadPlan, StoreReads
@@ -223,14 +224,17 @@ def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
     return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
 
-def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:
+def plan_changes(
+    plan: Plan, stores: Stores, start_ts: int, end_ts: int, remote: Executor | None = None
+) -> Plan:
     """Return the plan without the ranges that cannot have changed in (start_ts, end_ts]."""
+    find = find_changes_here if remote is None else remote.find_changes
     parts = []
     for source, own in zip(
         stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
     ):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
-        parts.append(without_unchanged(part, source, start_ts, end_ts)[0])
+        parts.append(without_unchanged(part, source, start_ts, end_ts, find)[0])
     return _joined(plan, parts)
 
 

@@ -55,10 +55,10 @@ def open_store_schemas(
     that range, KeyIsLockedError if a transaction has locked a key in it, and CorruptionError if its
     data is corrupt.
     """
-    if any(source.place for source in stores.sources):
+    if not executor.reaches_local_files:
         raise UsageError(
-            "table names cannot be resolved for stores on other machines; remove --filter, and "
-            "specify keys by table ID, such as t100_r500"
+            "table names cannot be resolved for stores on other machines with --executor; use "
+            "--topology, or remove --filter and specify keys by table ID, such as t100_r500"
         )
     store_id = stores.ident.store_id or None
     plan = plan_regions(regions, window, store_id, is_raw=False)
@@ -87,6 +87,8 @@ def open_store_schemas(
             decides_locks=resolves_locks,
             cipher=cipher,
         )
+        if resolves_locks:
+            task = executor.route_locks(task, plan.ranges, stores, None)
         executor.staff(len(plan.ranges))
         shares = FairShares(plan.ranges, executor)
         result = BackupRun(executor, task, shares, Listener(), is_cancelled=is_cancelled).run()

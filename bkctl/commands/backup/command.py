@@ -6,14 +6,18 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from bkctl.commands.backup.executors import executor_for
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.options.region_map import naming_region_map
+from bkctl.commands.options.topology import pd_of_topology
 from bkctl.commands.runtime.backup_reporting import Watchers, watched
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.errors import BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
+    from bkctl.commands.backup.executors import RemoteStoreSet
     from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
@@ -38,12 +42,12 @@ read it; --no-schemas turns this off. --filter backs up selected tables only.
 
 \b
 Example:
-  bkctl backup --db /var/lib/tikv --storage local:///backups
+  bkctl backup --topology prod --storage local:///backups --incremental
   bkctl backup --db /var/lib/tikv --storage /backups --incremental --full-every 7d
   bkctl backup --db '/mnt/tikv*' --storage /backups   # an offline cluster
   bkctl backup --start-ts 440000000000500000 --end-ts 440000000001000000
   bkctl backup --db /var/lib/tikv --region-map none --raw --storage /backups
-  bkctl backup --part --end-ts 2026-11-24T01:00:00Z --name night-1 --wait 30m
+  bkctl backup --part --incremental --db /var/lib/tikv --storage s3://backups
   bkctl backup --executor dask://scheduler:8786 --cluster cluster.toml
 
 \b
@@ -72,21 +76,45 @@ def backup(*, options: BackupOptions) -> None:
         parts.check(options.window)
         options.window.check()
         options.window.warn_of_future()
-        dask = options.dask()
-        request = options.request(dask, jobs)
-        check_salvage(request, is_local=dask is None and not parts.part)
+        options, remote = _with_remote_stores(options)
+        request = options.request(remote, jobs)
+        check_salvage(request, is_local=remote is None and not parts.part)
         load_backend(request.storage)
         reporting = Reporting(watch, options.progress, options.jobs, options.output.json)
         if parts.part:
-            if dask is not None:
+            if remote is not None:
                 raise UsageError(
                     "--part backs up a store on this machine and cannot be used with --executor; "
                     "remove --executor"
                 )
             run_part(request, parts.wait, reporting)
             return
-        with executor_for(dask, request, jobs) as workers:
+        with executor_for(remote, request, jobs) as workers:
             run_backup(request, workers, reporting)
+
+
+def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteStoreSet | None]:
+    """Return the options, and the stores on other machines or None if the stores are local.
+
+    With --topology, the returned options have the cluster's PD addresses and TLS files.
+    """
+    executors, access = options.executors, options.access
+    cluster = executors.hosts.cluster(
+        options.jobs,
+        access.work_dir,
+        db=options.paths,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
+        store_id=options.store_id,
+        executor=executors.executor != "local",
+        cluster=executors.cluster,
+        part=options.parts.part,
+        skip_damaged=options.skip_damaged,
+    )
+    if cluster is None:
+        return options, options.dask()
+    pd, tls = pd_of_topology(cluster, options.pd, options.tls)
+    return structs.replace(options, pd=pd, tls=tls), cluster
 
 
 def _early_failure_report(options: BackupOptions, started_at: float, error: BkctlError) -> Report:

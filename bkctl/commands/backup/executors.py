@@ -5,18 +5,23 @@ from __future__ import annotations
 import re
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 from msgspec import Struct
 
 from bkctl.commands.framework.declare import option, required
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.dask.cluster_file import ClusterStore
     from bkctl.backup.dispatch.executor import Executor
     from bkctl.backup.model.request import BackupRequest
+    from bkctl.backup.topology.executor import RemoteCluster
+
+    RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"
+    """Stores on other machines, which are listed either by --cluster or by --topology."""
 
 _DASK = re.compile(r"dask(?P<tls>\+tls)?://(?P<place>[^/?#@\s]+:\d{1,5})/?")
 _SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"})
@@ -51,6 +56,7 @@ class Executors(OptionGroup, frozen=True):
             ),
         ),
     ] = None
+    hosts: TopologyOptions = TopologyOptions()
 
     def choice(self, **others: object) -> DaskChoice | None:
         """Parse --executor and --cluster into the settings for a backup on Dask workers.
@@ -113,18 +119,20 @@ _INSTEAD = {
 
 
 def executor_for(
-    choice: DaskChoice | None, request: BackupRequest, jobs: int
+    choice: RemoteStoreSet | None, request: BackupRequest, jobs: int
 ) -> AbstractContextManager[Executor]:
     """Return a context manager that provides the workers for a backup: `jobs` local processes, or
     Dask workers.
 
-    `choice` holds the Dask settings, and is None for a local backup. Raise UsageError if Dask is
+    `choice` holds the stores on other machines, and is None for a local backup. Raise UsageError if Dask is
     unavailable, or if secrets would be sent to it unencrypted.
     """
     if choice is None:
         from bkctl.backup.dispatch.local_executor import backup_workers
 
         return backup_workers(jobs)
+    if not isinstance(choice, DaskChoice):
+        return remote_workers(choice, request.storage)
     if not choice.is_encrypted:
         _refuse_secrets(request)
     from bkctl.backup.dask.executor import dask_executor

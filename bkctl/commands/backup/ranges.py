@@ -27,6 +27,7 @@ from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_m
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.ui.terminal import log
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl import security
+    from bkctl.backup.dispatch.executor import Executor
     from bkctl.backup.model.request import WindowReader
     from bkctl.backup.plan.build_plan import Regions
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -69,6 +71,7 @@ the default is all Regions.
 \b
 Example:
   bkctl ranges --db /var/lib/tikv --region-map regions.json
+  bkctl ranges --topology prod --filter 'shop.*'
   bkctl ranges --region-map regions.json --store-id 4 --csv
 
 \b
@@ -100,6 +103,7 @@ def ranges(
     *,
     db: Dbs = None,
     more: More = None,
+    hosts: TopologyOptions,
     region_map: RegionMapFrom = None,
     store_id: StoreId = None,
     window: Window,
@@ -121,10 +125,20 @@ def ranges(
     if output.json and csv:
         raise UsageError("--json and --csv cannot be used together; specify only one")
     db = [*(db or ()), *(more or ())]
-    choice = region_map or ("store" if db else required("--region-map", region_map))
+    remote = hosts.cluster(
+        None,
+        access.work_dir,
+        db=db,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
+        store_id=store_id,
+    )
+    if remote is not None and keys.has_name:
+        pd, tls = pd_of_topology(remote, pd, tls)
+    choice = region_map or ("store" if db or remote else required("--region-map", region_map))
     scope = Scope(window.end, window.start, is_raw=raw.raw, family=raw.family())
-    opening = access.openings(db, api_version=raw.api_number)
-    if len(opening) > 1:
+    opening = access.openings(db if remote is None else remote.paths, api_version=raw.api_number)
+    if len(opening) > 1 or remote:
         check_region_map(choice)
     secured = tls.make()
     choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
@@ -138,31 +152,36 @@ def ranges(
         scope = structs.replace(scope, start_key=start_key, end_key=end_key)
     with (
         naming_region_map(choice),
-        _opened(opening, scope, choice, access.allow_minority) as opened,
+        contextlib.nullcontext() if remote is None else remote_workers(remote) as executor,
+        _opened(opening, scope, choice, access.allow_minority, executor) as opened,
     ):
         version = (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
         scope = scope.of_version(version)
         plan_output = _make_plan(choice, opened, store_id, scope, pd, secured)
         if opened is not None and not raw.raw and (choose or not (output.json or csv)):
             plan_output = _with_tables(
-                plan_output, opened.stores, window.end, choose, opening[0].work_dir
+                plan_output, opened.stores, window.end, choose, opening[0].work_dir, executor
             )
         if opened is not None and window.start and not raw.raw and not read_all:
             from bkctl.backup.plan.build_plan import plan_changes
 
-            plan = plan_changes(plan_output.plan, opened.stores, window.start, window.end)
+            plan = plan_changes(plan_output.plan, opened.stores, window.start, window.end, executor)
             plan_output = structs.replace(plan_output, plan=plan)
     _show(plan_output, scope, output.json, csv)
 
 
 @contextlib.contextmanager
 def _opened(
-    opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
+    opening: list[SourceOptions],
+    scope: Scope,
+    choice: str,
+    allow_minority: bool,
+    remote: Executor | None,
 ) -> Iterator[RenewableStores | None]:
     """Open the TiKV stores listed in `opening` and yield them, or yield None if the list is empty.
 
     Each store must have the column families that the backup would read. `choice` is the value of
-    --region-map.
+    --region-map. `remote` opens the stores if they are on other hosts.
     """
     if not opening:
         yield None
@@ -170,7 +189,10 @@ def _opened(
     from bkctl.cluster.stores import open_stores
 
     def open_checked_stores() -> Stores:
-        stores = open_stores(opening, chooses=choice == "store", allow_minority=allow_minority)
+        opener = open_stores if remote is None else remote.open_stores
+        stores = opener(
+            opening, lambda: False, chooses=choice == "store", allow_minority=allow_minority
+        )
         try:
             stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
         except BaseException:
@@ -266,6 +288,7 @@ def _with_tables(
     end_ts: int,
     choose: Choose | None,
     work_dir: Path | None,
+    remote: Executor | None,
 ) -> _PlanOutput:
     """Read the TiDB table schemas from the stores, so that `bkctl ranges` can print table names.
 
@@ -284,7 +307,7 @@ def _with_tables(
 
     try:
         with (
-            backup_workers(1) as workers,
+            backup_workers(1) if remote is None else contextlib.nullcontext(remote) as workers,
             open_store_schemas(
                 stores, plan_output.regions, end_ts, workers, work_dir=work_dir
             ) as schemas,

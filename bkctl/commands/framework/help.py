@@ -11,21 +11,21 @@ IS_ALL = "bkctl.help_all"
 _MOST_EXAMPLES = 3
 # The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
-    "backup": "--db --region-map --storage --incremental --full-every --end-ts --name --resume "
+    "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name --resume "
     "--filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
     "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-lock --json",
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
-    "export": "--storage --db --to --format --filter --at --file-size --compression --resume "
+    "export": "--storage --db --topology --to --format --filter --at --file-size --compression --resume "
     "--dry-run --jobs",
     "merge": "--storage --name --resume --dry-run --jobs",
-    "ranges": "--db --region-map --start-ts --end-ts --filter --start-key --end-key --csv",
+    "ranges": "--topology --db --region-map --start-ts --end-ts --filter --start-key --end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --to --update --pd --as-new --tidb --rename --filter --start-key "
     "--end-key --dry-run",
-    "verify": "--storage --all --level --subset --against --region-map --jobs",
+    "verify": "--storage --all --level --subset --against --topology --region-map --jobs",
 }
 # Options that every command has. Only --help-all shows them.
 _COMMON = frozenset({"--config", "--log-format", "--log-file", "--redact", "--help-all", "--quiet"})

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec import structs
 
 from bkctl.commands.framework import declare as options
+from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import RegionMapFrom, naming_region_map, region_map_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names
@@ -32,6 +36,7 @@ from bkctl.ui.terminal.redaction import key_in_hex
 if TYPE_CHECKING:
     from bkctl import security
     from bkctl.backup.model.request import RegionMapLoader
+    from bkctl.backup.topology.executor import RemoteCluster
     from bkctl.maintain.compare.comparison_plan import Against
     from bkctl.maintain.compare.difference_counts import Since
     from bkctl.maintain.verify.subset import Subset
@@ -78,6 +83,7 @@ one store.
 \b
 Example:
   bkctl verify --storage local:///backups --level deep
+  bkctl verify --storage local:///backups --against --topology prod
   bkctl verify --storage local:///backups --all --json
   bkctl verify --storage local:///backups --all --subset "$(date +%u)/7"
   bkctl verify 20261123T101500.000Z-full --against /var/lib/tikv --region-map store
@@ -88,6 +94,9 @@ failed; 2 no such backup, or invalid option; 5 a backup is corrupt or differs
 from the store; 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
+AGAINST_CLUSTER = "(the topology)"
+BARE_OPTIONS = {"--against": AGAINST_CLUSTER}
+"""The value that each of these options has if it is specified without one."""
 
 Names = Annotated[
     list[str] | None,
@@ -121,7 +130,8 @@ AgainstDbs = Annotated[
         metavar="DB",
         help=(
             "Compare the backup with the TiKV store in this directory. For several stores of "
-            "one cluster, repeat the option or use a pattern."
+            "one cluster, repeat the option or use a pattern. With --topology, omit the "
+            "directory."
         ),
     ),
 ]
@@ -148,6 +158,7 @@ GcSafePoint = Annotated[
 
 
 def verify(
+    ctx: typer.Context,
     *,
     names: Names = None,
     backups: Backups,
@@ -155,6 +166,7 @@ def verify(
     level: LevelOption = Level.SHA256,
     subset: SubsetOption = None,
     against: AgainstDbs = None,
+    hosts: TopologyOptions,
     region_map: RegionMapFrom = None,
     pd: Pd = None,
     tls: TlsOptions,
@@ -174,8 +186,12 @@ def verify(
 
     if every and names:
         raise UsageError("--all cannot be used with backup names; specify one or the other")
-    part = None if subset is None else _subset(subset, level, is_against=bool(against))
-    openings = access.openings(against, name="--against")
+    remote = _remote_cluster(ctx, hosts, against, jobs, access)
+    if remote is not None:
+        pd, tls = pd_of_topology(remote, pd, tls)
+        region_map = region_map or "store"
+    part = None if subset is None else _subset(subset, level, is_against=bool(against or remote))
+    openings = access.openings(against if remote is None else remote.paths, name="--against")
     secured = tls.make()
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
@@ -184,7 +200,11 @@ def verify(
     spec = backups.spec(cipher)
     found: list[Verification] = []
     count = bounded_jobs(jobs)
-    with Verifier(spec, level, count, cipher, allow_gaps=allow_gaps, subset=part) as verifier:
+    with (
+        Verifier(spec, level, count, cipher, allow_gaps=allow_gaps, subset=part) as verifier,
+        contextlib.nullcontext() if remote is None else remote_workers(remote, spec) as executor,
+    ):
+        store = store and structs.replace(store, remote=executor)
         chosen = verifier.all_names(backups.store_id) if every else names or [LATEST]
         chosen = [verifier.newest(backups.store_id) if name == LATEST else name for name in chosen]
         for name in (several := list(dict.fromkeys(chosen))):
@@ -208,6 +228,30 @@ def verify(
     code = _exit_code(found)
     if code:
         raise typer.Exit(code)
+
+
+def _remote_cluster(
+    ctx: typer.Context,
+    hosts: TopologyOptions,
+    against: list[str] | None,
+    jobs: int | None,
+    access: SourceAccess,
+) -> RemoteCluster | None:
+    """Return the TiUP cluster to compare backups with, or None if the stores are local or absent.
+
+    A topology in the configuration file or the environment is usually meant for `bkctl backup`. It
+    therefore applies only if --against is specified without a directory.
+    """
+    if against and len(against) == 1 and against[0].endswith((".yaml", ".yml")):
+        hosts, against = structs.replace(hosts, topology=against[0]), None
+    elif against == [AGAINST_CLUSTER]:
+        options.required("--topology", hosts.topology)
+        against = None
+    elif value_origin(ctx, "topology"):
+        return None
+    return hosts.cluster(
+        jobs, access.work_dir, against=against, wal_dir=access.wal_dir, raft_dir=access.raft_dir
+    )
 
 
 def _record_outcome(found: list[Verification], document: object) -> None:

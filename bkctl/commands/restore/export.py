@@ -20,12 +20,15 @@ from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore.export_sources import (
     open_chain_contents,
     open_store_contents,
     stores_to_read,
+    with_running_cluster,
 )
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
@@ -77,7 +80,7 @@ some tables cannot be exported; 129/130/143 interrupted.
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
-    | {"master_key"}
+    | {"master_key", "pd"}
 )
 """The options that apply only to exports from backups, and only to exports from stores."""
 _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
@@ -198,6 +201,17 @@ At = Annotated[
         ),
     ),
 ]
+Pd = Annotated[
+    str | None,
+    option(
+        "--pd",
+        metavar="URL",
+        help=(
+            "PD address, for an export from the stores of a running cluster. It is used to get "
+            "the current timestamp and to resolve transaction locks. Default: from --topology."
+        ),
+    ),
+]
 Resume = Annotated[bool, option("--resume", help="Resume an interrupted export in --to.")]
 SkipDamaged = Annotated[
     bool,
@@ -213,6 +227,9 @@ def export(
     names: Names = None,
     backups: Backups,
     db: Dbs = None,
+    hosts: TopologyOptions,
+    pd: Pd = None,
+    tls: TlsOptions,
     at: At = None,
     files: Files,
     tables: Filter = None,
@@ -243,22 +260,37 @@ def export(
     from bkctl.tidb.schema.table_names import TableNames
     from bkctl.ui.progress.listeners import make_listener
 
-    is_from_stores = bool(db) and _is_from_stores(ctx, backups.storage)
+    is_from_stores = _is_from_stores(ctx)
     _check_options(ctx, is_from_stores=is_from_stores)
+    remote = None
+    if is_from_stores:
+        remote = hosts.cluster(
+            jobs,
+            access.work_dir,
+            db=db or names,
+            wal_dir=access.wal_dir,
+            raft_dir=access.raft_dir,
+            store_id=backups.store_id,
+            skip_damaged=skip_damaged,
+        )
+    if remote is not None:
+        pd, tls = pd_of_topology(remote, pd, tls)
     folder, name = split_destination(request.to)
     load_backend(folder)
     with (
-        export_workers(request.jobs) as executor,
+        export_workers(request.jobs)
+        if remote is None
+        else remote_workers(remote, folder, ["pyarrow"]) as executor,
         stop_on_signal() as stop,
         open_storage(folder) as storage,
     ):
         destination = Destination(storage, name)
         contents: contextlib.AbstractContextManager[Contents]
-        if db and is_from_stores:
+        if is_from_stores:
             request = replace(request, is_now=at is None)
-            stores = stores_to_read(
-                request, db, names, at, access, raw, backups.store_id, destination
-            )
+            paths = [*(db or ()), *(names or ())] if remote is None else remote.paths
+            stores = stores_to_read(request, paths, at, access, raw, backups.store_id, destination)
+            stores = with_running_cluster(stores, request, pd, tls.make())
             contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
         else:
             contents = open_chain_contents(request, backups, names, at, encryption, destination)
@@ -283,19 +315,21 @@ def export(
         raise typer.Exit(code)
 
 
-def _is_from_stores(ctx: typer.Context, storage: str | None) -> bool:
-    """Return True to export from TiKV stores (--db), or False to export from a backup (--storage).
+def _is_from_stores(ctx: typer.Context) -> bool:
+    """Return True to export from TiKV stores (--db or --topology), or False to export from a backup.
 
-    If both options are set, the one on the command line overrides the configured one.
+    If both are set, the option on the command line overrides the configured one.
     """
-    if storage is None:
-        return True
-    on_command_line = [name for name in ("db", "storage") if not value_origin(ctx, name)]
-    if len(on_command_line) > 1:
+    store_options = [name for name in ("db", "topology") if ctx.params.get(name)]
+    if not store_options or ctx.params.get("storage") is None:
+        return bool(store_options)
+    typed = [name for name in store_options if not value_origin(ctx, name)]
+    if typed and not value_origin(ctx, "storage"):
         raise UsageError(
-            "--db and --storage cannot be used together; export from either stores or a backup"
+            f"--{typed[0]} and --storage cannot be used together; export from either stores or "
+            "a backup"
         )
-    return on_command_line == ["db"]
+    return bool(typed)
 
 
 def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:

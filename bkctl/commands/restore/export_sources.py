@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -15,7 +16,7 @@ from bkctl.commands.options.time_range import check_clock
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.local_executor import LocalExecutor
+    from bkctl.backup.dispatch.executor import Executor
     from bkctl.backup.model.request import BackupRequest, RegionMapLoader
     from bkctl.cluster.regions import RecordSource
     from bkctl.commands.options.encryption import Encryption
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.regions.region_map import RegionMap, Skipped
+    from bkctl.security import Tls
 
 
 def open_chain_contents(
@@ -70,8 +72,7 @@ def open_chain_contents(
 
 def stores_to_read(
     request: ExportRequest,
-    db: list[str],
-    more: list[str] | None,
+    paths: Sequence[str | Path],
     at: int | None,
     access: SourceAccess,
     raw: RawOfVersion,
@@ -82,9 +83,7 @@ def stores_to_read(
 
     The result is a `BackupRequest`, because an export reads stores just as a backup does.
 
-    - `db`: the --db paths.
-    - `more`: further store paths from the positional arguments. The shell produces them when it
-      expands a pattern such as `--db /data/tikv*`.
+    - `paths`: the stores' data directories.
     - `at`: the TSO to read at. None means now, or with --resume, the interrupted export's TSO.
     """
     from bkctl.backup.model.request import BackupRequest
@@ -93,9 +92,7 @@ def stores_to_read(
     from bkctl.export.output.check_destination import split_destination
     from bkctl.store.datadir.layout import is_in_use
 
-    first, *others = access.openings(
-        [*db, *(more or ())], api_version=raw.api_number, store_id=store_id
-    )
+    first, *others = access.openings(paths, api_version=raw.api_number, store_id=store_id)
     if request.skips_damaged and not others:  # with several stores, the user omits the corrupt one
         first = structs.replace(first, salvages=True)
     if at is None:
@@ -120,6 +117,32 @@ def stores_to_read(
     )
 
 
+def with_running_cluster(
+    stores: BackupRequest, request: ExportRequest, pd: str | None, tls: Tls | None
+) -> BackupRequest:
+    """Return the settings for reading stores, extended to use the PD of their cluster, if any.
+
+    The cluster then resolves transaction locks, and supplies the timestamp of an export as of now.
+    """
+    if pd is None or stores.scope.is_raw:
+        return stores
+    from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
+    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
+    from bkctl.tikv.settled_tso import take_settled_tso
+
+    scope, is_now = stores.scope, request.is_now and not request.resume
+    settled = take_settled_tso(pd, tls, options.notify, not_before=0 if is_now else scope.end_ts)
+    if settled is not None and is_now:
+        scope = structs.replace(scope, end_ts=settled.ts)
+    return structs.replace(
+        stores,
+        scope=scope,
+        cluster=OnlineCluster(pd, tls, settled=settled),
+        resolve_locks=True,
+        wait_locks=Timeout(DEFAULT_LOCK_WAIT_SECONDS),
+    )
+
+
 def _regions(store_id: int | None) -> RegionMapLoader:
     """Return a function that lists the Regions of a TiKV store, using the store's own metadata.
 
@@ -140,7 +163,7 @@ def open_store_contents(
     stores: BackupRequest,
     request: ExportRequest,
     destination: Destination,
-    executor: LocalExecutor,
+    executor: Executor,
     is_cancelled: object,
 ) -> Iterator[Contents]:
     """Take snapshots of the TiKV stores and yield the data that the export will read from them.

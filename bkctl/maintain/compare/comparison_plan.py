@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.model.request import RegionMapLoader
 from bkctl.cluster.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.cluster.regions import ClusterRegions
@@ -57,6 +58,8 @@ class Against(Struct, frozen=True):
     chooses: bool = False
     allow_minority: bool = False
     safe_point: Callable[[], int | None] = lambda: None
+    remote: Executor | None = None
+    """The executor that reads the stores on their own hosts, or None if they are on this machine."""
 
 
 class Comparable(Struct, frozen=True):
@@ -86,8 +89,10 @@ def open_against(against: Against, meta: BackupMeta) -> Stores:
             "cannot compare this backup with a store: it has no backup timestamp (br does not "
             "record one for RawKV backups). Run verify without --against"
         )
-    stores = open_stores(
+    opener = open_stores if against.remote is None else against.remote.open_stores
+    stores = opener(
         (against.source, *against.others),
+        lambda: False,
         chooses=against.chooses,
         allow_minority=against.allow_minority,
     )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, Protocol
 
 from bkctl.codec.memcomparable import encode
 from bkctl.maintain.verify.messages import CheckJob, JobAdvanced, JobResult, JobStarted, VerifyJob
 from bkctl.process.events import DoneRange, Listener
-from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -15,11 +16,29 @@ from bkctl.repository.backupmeta.meta import BackupFile
 _POLL_SECONDS = 0.5
 
 
+class JobRunner(Protocol):
+    """The workers that run verification jobs: a local `WorkerPool`, or the stores' own hosts."""
+
+    @property
+    def size(self) -> int:
+        """The number of jobs that can run at once."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether any job is queued or running."""
+
+    def submit(self, job: Any) -> None:
+        """Queue a job."""
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        """Wait up to `timeout` seconds for events, and return those that occurred."""
+
+
 class VerifyRun:
     """Runs a list of verification jobs and collects one result per job."""
 
     def __init__(
-        self, pool: WorkerPool, jobs: Sequence[VerifyJob], is_raw: bool, listener: Listener
+        self, pool: JobRunner, jobs: Sequence[VerifyJob], is_raw: bool, listener: Listener
     ) -> None:
         self._pool, self._jobs, self._is_raw = pool, jobs, is_raw
         self._listener = listener

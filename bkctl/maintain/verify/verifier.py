@@ -29,6 +29,7 @@ from bkctl.maintain.compare.difference_counts import Count, Differences, add_up,
 from bkctl.maintain.verify.dispatcher import VerifyRun
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.messages import CheckJob, CompareJob, JobResult, VerifyJob
+from bkctl.maintain.verify.remote import RemoteComparisons
 from bkctl.maintain.verify.subset import Subset
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.events import Listener
@@ -387,12 +388,14 @@ class Verifier:
         chain, why_alone = self._chain(backup_dir.name, meta, against)
         with open_against(against, meta) as stores:
             jobs: list[VerifyJob] = []
+            store_indexes: list[int] = []
             not_compared: list[JobResult] = []
             for part in plan_comparison(stores, against, backup_dir, meta, description, chain):
                 if part.trouble:
                     not_compared.append(JobResult(error=not_compared_message(part)))
                     continue
                 source = stores.sources[part.number]
+                store_indexes.append(part.number)
                 jobs.append(
                     CompareJob(
                         len(jobs),
@@ -405,7 +408,12 @@ class Verifier:
                         self._cipher,
                     )
                 )
-            results = [*self._run(jobs, meta, listener), *not_compared]
+            if against.remote is None:
+                results = self._run(jobs, meta, listener)
+            else:
+                hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
+                results = VerifyRun(hosts, jobs, _has_plain_keys(meta), listener).run()
+            results += not_compared
         found = add_up(Count(result.differing, result.differences) for result in results)
         if chain is None:
             return replace(found, alone=why_alone), results

@@ -144,7 +144,7 @@ def test_a_missing_entry_is_reported(tmp_path: Path) -> None:
         (
             entry_key(3, 20),
             entry(21, 5),
-            "entry 20 of Region 3 is corrupt: the stored entry has index 21",
+            "entry 20 of Region 3 is corrupt: .* the stored entry has index 21 instead of 20",
         ),
         (entry_key(3, 20), b"\xff", "entry 20 of Region 3 is corrupt"),
         (state_key(3), b"\xff", "Region 3: the Raft state is corrupt"),

@@ -1,0 +1,1 @@
+"""Read the stores of a TiUP cluster on their own hosts, through temporary Dask workers."""

@@ -1,0 +1,67 @@
+"""Define what the coordinator and a host's temporary worker exchange over their SSH session.
+
+    host          coordinator
+    Greeting  -->                 the host has this bkctl version, and waits
+              <-- WorkerSettings  sent only when all hosts have been checked
+    READY     -->                 the Dask worker has joined the scheduler
+              <-- empty lines     the coordinator is still alive
+
+Each message is one line. Lines from the host start with `PREFIX`, because a login shell may print
+other text. Credentials are sent this way so that they appear on no command line.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+COMMAND = "__worker"
+"""The hidden bkctl command that runs the temporary worker."""
+PREFIX = "bkctl-worker: "
+READY = "ready"
+NOT_FOUND = "not-found"
+"""The reply of a host without this bkctl version. The version that it has, if any, follows."""
+LOOPBACK = "127.0.0.1"
+HEARTBEAT_SECONDS = 5.0
+SILENCE_SECONDS = 120.0
+"""How long a worker outlives a coordinator whose machine vanished without closing the session."""
+
+
+class Greeting(Struct, frozen=True):
+    """A host's description of itself.
+
+    - `cores`: the number of usable CPU cores.
+    - `port`: the loopback port on which its Dask worker will listen.
+    - `missing_modules`: those of the required Python modules that are not installed.
+    - `python`: the path of the interpreter that runs bkctl.
+    """
+
+    cores: int
+    port: int
+    missing_modules: tuple[str, ...]
+    python: str
+
+
+class Credentials(Struct, frozen=True):
+    """The self-signed TLS certificate and private key (PEM) that identify one run's processes."""
+
+    certificate: str
+    key: str
+
+
+class WorkerSettings(Struct, frozen=True):
+    """The settings of a host's Dask worker.
+
+    - `scheduler_port`: the host's loopback port that SSH forwards to the scheduler.
+    - `contact_port`: the coordinator's loopback port that SSH forwards to this worker.
+    - `resources`: the number of concurrent jobs for each store on the host, by Dask resource name.
+    - `environment`: environment variables to set, such as storage credentials.
+    - `work_dir`: the value of --work-dir, or None.
+    """
+
+    name: str
+    credentials: Credentials
+    scheduler_port: int
+    contact_port: int
+    resources: dict[str, int]
+    environment: dict[str, str]
+    work_dir: str | None

@@ -1,0 +1,183 @@
+"""Declare --topology and the SSH options, which read a cluster's stores on their own hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import structs
+
+from bkctl.commands.framework.declare import option
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.errors import UsageError
+from bkctl.ui.terminal import log
+
+if TYPE_CHECKING:
+    from bkctl.backup.dispatch.executor import Executor
+    from bkctl.backup.topology.executor import RemoteCluster
+    from bkctl.storage.url import StorageSpec
+
+_INSTEAD = {
+    "db": "the topology lists the stores",
+    "against": "the topology lists the stores",
+    "wal_dir": "each store's last_tikv.toml names that directory",
+    "raft_dir": "each store's last_tikv.toml names that directory",
+    "store_id": "each store records its own ID",
+    "executor": "--topology starts its own Dask workers",
+    "cluster": "the topology lists the stores",
+    "part": "--topology backs up all stores in one run",
+    "skip_damaged": "a corrupt store is rescued on its own host, with --db",
+}
+
+
+class TopologyOptions(OptionGroup, frozen=True):
+    """Stores on other hosts
+
+    The options that name a TiUP cluster, and say how to log in to the hosts of its stores.
+    """
+
+    topology: Annotated[
+        str | None,
+        option(
+            "--topology",
+            metavar="NAME|FILE",
+            help=(
+                "Read all stores of a TiUP cluster on their own hosts, over SSH. Specify the "
+                "cluster's name from tiup cluster list, its meta.yaml, or its topology file. Each "
+                "host needs the same version of bkctl."
+            ),
+        ),
+    ] = None
+    ssh_user: Annotated[
+        str | None,
+        option(
+            "--ssh-user",
+            metavar="USER",
+            help="User to log in as on the stores' hosts. Default: the user in the topology.",
+        ),
+    ] = None
+    ssh_key: Annotated[
+        Path | None,
+        option(
+            "--ssh-key",
+            metavar="FILE",
+            help=(
+                "SSH private key for the stores' hosts. Default: the key that TiUP keeps for the "
+                "cluster; for a topology file, your SSH agent and default keys."
+            ),
+        ),
+    ] = None
+    ssh_known_hosts: Annotated[
+        Path | None,
+        option(
+            "--ssh-known-hosts",
+            metavar="FILE",
+            help="File with the trusted SSH host keys. Default: ~/.ssh/known_hosts.",
+        ),
+    ] = None
+    ssh_accept_new: Annotated[
+        bool,
+        option(
+            "--ssh-accept-new",
+            help=(
+                "Trust and record the SSH host key of a host that is not known yet. A changed key "
+                "is still refused."
+            ),
+        ),
+    ] = False
+    remote_bkctl: Annotated[
+        str | None,
+        option(
+            "--remote-bkctl",
+            metavar="PATH",
+            help=(
+                "Path of the bkctl program on the stores' hosts. Default: search PATH, "
+                "/opt/bkctl/bin, ~/.local/bin and the directory that it has on this machine."
+            ),
+        ),
+    ] = None
+
+    def cluster(
+        self, jobs: int | None = None, work_dir: Path | None = None, /, **conflicting: object
+    ) -> RemoteCluster | None:
+        """Read the topology and return the cluster, or return None without --topology.
+
+        `jobs` and `work_dir` are the values of --jobs and --work-dir, which apply on the hosts.
+        `conflicting` has the values of options that cannot be used with --topology, by name. Raise
+        UsageError if one of them is set, or if the topology is invalid.
+        """
+        if self.topology is None:
+            return None
+        for name, value in conflicting.items():
+            if value:
+                option_name = "--" + name.replace("_", "-")
+                raise UsageError(
+                    f"{option_name} cannot be used with --topology, because {_INSTEAD[name]}; "
+                    "remove one of them"
+                )
+        from bkctl.backup.topology.executor import RemoteCluster
+        from bkctl.backup.topology.login import Login
+        from bkctl.backup.topology.topology_file import read_topology
+
+        topology = read_topology(self.topology)
+        login = Login(
+            self.ssh_user or topology.user,
+            self.ssh_key or topology.tiup_file("ssh/id_rsa"),
+            self.ssh_known_hosts,
+            self.ssh_accept_new,
+            self.remote_bkctl,
+        )
+        return RemoteCluster(topology, login, jobs, work_dir)
+
+
+def pd_of_topology(
+    cluster: RemoteCluster, pd: str | None, tls: TlsOptions
+) -> tuple[str | None, TlsOptions]:
+    """Return the values of --pd and the TLS options, with defaults from the cluster's topology.
+
+    If the topology's PD does not answer, warn and return no address, so that the stores of a
+    cluster that is down can still be read.
+    """
+    from bkctl.regions.pd_server import fetch_gc_safe_point
+
+    topology = cluster.topology
+    if topology.uses_tls and tls == TlsOptions():
+        ca, cert, key = (
+            topology.tiup_file(f"tls/{name}") for name in ("ca.crt", "client.crt", "client.pem")
+        )
+        if ca is None:
+            raise UsageError(
+                f"{topology.path}: the cluster uses TLS. Pass its name from tiup cluster list to "
+                "--topology to use TiUP's certificates, or specify --ca, --cert and --key"
+            )
+        tls = structs.replace(tls, ca=ca, cert=cert, key=key)
+    if pd is not None or topology.pd is None:
+        return pd, tls
+    settings = tls.make()
+    try:
+        fetch_gc_safe_point(topology.pd, settings)
+    except UsageError as e:
+        log.warning(
+            "pd_down",
+            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}",
+        )
+        return None, tls
+    return topology.pd, tls
+
+
+def remote_workers(
+    cluster: RemoteCluster, storage: StorageSpec | None = None, required_modules: Sequence[str] = ()
+) -> AbstractContextManager[Executor]:
+    """Return a context manager that starts workers on the cluster's hosts, and stops them on exit.
+
+    `storage` is the storage that the hosts access, and `required_modules` are the optional
+    libraries that they need besides.
+    """
+    from bkctl.backup.topology.executor import topology_executor
+
+    return topology_executor(
+        cluster, lambda message: log.warning("store_down", message), storage, required_modules
+    )
