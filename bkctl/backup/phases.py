@@ -164,7 +164,14 @@ def _build_task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         by_table=read.has_schemas,
         base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
         has_free_core=request.jobs < cores(),
+        bypassed=_bypassed(job),
     )
+
+
+def _bypassed(job: Job) -> tuple[int, ...]:
+    """Return the start_ts of the transactions that, as the cluster said, can only commit later."""
+    cluster = job.request.cluster
+    return () if cluster is None else tuple(sorted(cluster.bypassed_at(job.scope.end_ts)))
 
 
 def _prepare_lock_resolution(
@@ -188,6 +195,9 @@ def _prepare_lock_resolution(
     home = job.home
     if home is None and stores.is_final:
         home = stores.regions
+    cluster = job.request.cluster
+    if home is not None and cluster is not None and not cluster.is_stopped():
+        home = None  # The stores may be copies, or the only ones that are stopped.
     routes = (
         None
         if home is None
@@ -288,7 +298,7 @@ class _RangeRetry(Struct, frozen=True):
             split = [(brange, pieces_of(brange, read.ranges)) for brange in ranges]
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
-            task = replace(self.task, views=views)
+            task = replace(self.task, views=views, routes=None, bypassed=_bypassed(job))
             task = _prepare_lock_resolution(
                 job, task, parts, opened.stores, self.context, self.lost
             )

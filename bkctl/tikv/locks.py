@@ -2,8 +2,9 @@
 
 The status of the primary key decides a transaction. If its TTL has expired, it is rolled back, or
 committed if it is an async commit that has written all of its locks. Its remaining locks are then
-committed or rolled back accordingly. A live transaction is left alone, and its min_commit_ts is not
-pushed.
+committed or rolled back accordingly. A live transaction is never ended. A reader can push its
+min_commit_ts above the read's timestamp, and then bypass its locks. That is impossible for an async
+commit, and for a transaction that has not written its primary lock yet.
 
 Source: client-go's txnkv/txnlock (lock_resolver.go), TiKV's check_txn_status.
 """
@@ -28,6 +29,7 @@ _REMEMBERED = 4096
 _MOST_TRIES = 5
 _MAX_DETAILS = 200
 _ALIVE = "its transaction is alive"
+_PUSHED = "its transaction can only commit after the read"
 _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
 
 
@@ -55,11 +57,18 @@ class _Outcome(Struct, frozen=True):
 class LockResolver:
     """Resolves the locks of abandoned transactions in a running cluster. Not thread-safe.
 
-    `ended` counts the transactions that were resolved.
+    `ended` counts the abandoned transactions that were resolved.
+
+    If `bypassed` is passed, `resolve` pushes live transactions as a reader does. It adds the
+    start_ts of each transaction that cannot commit by the read's timestamp, and leaves its locks in
+    place. Use one such set for one timestamp only.
     """
 
-    def __init__(self, stores: StoreClient) -> None:
+    def __init__(self, stores: StoreClient, bypassed: set[int] | None = None) -> None:
         self._stores = stores
+        self._pushes = bypassed is not None
+        self._bypassed = set() if bypassed is None else bypassed
+        self._bypassed_before = frozenset(self._bypassed)
         self._known: dict[int, _Outcome] = {}
         self.ended = 0
 
@@ -68,8 +77,10 @@ class LockResolver:
         infinity.
 
         Return the first lock that remains. If there is none, return None: the leaders of all
-        Regions in the range have then applied the outcomes. Raise ClusterError if the cluster does
-        not respond in time or returns inconsistent results.
+        Regions in the range have then applied the outcomes. Also return None as soon as a page
+        holds only newly bypassed locks, because there may be millions more, and the caller finds any
+        other lock faster by reading again. Raise ClusterError if the cluster does not respond in
+        time or returns inconsistent results.
         """
         remaining: OpenLock | None = None
         key, tries, previous = start, 0, None
@@ -84,8 +95,10 @@ class LockResolver:
                 lock = page.error.locked
                 return OpenLock(lock.key, lock.primary_lock, lock.lock_version, _ALIVE)
             check_answer(page.error)
+            # Pushing a transaction past a future timestamp would keep it from committing.
+            read_ts = ts if self._pushes and ts <= now else 0
             outcomes, open_lock = self._find_outcomes(
-                (lock for lock in page.locks if _blocks(lock, ts)), now
+                (lock for lock in page.locks if _blocks(lock, ts)), now, read_ts
             )
             tries = tries + 1 if outcomes == previous else 0
             if outcomes and tries >= _MOST_TRIES:
@@ -102,8 +115,13 @@ class LockResolver:
                 key = self._stores.user_key(region.end_key)
                 if not key or (end and key >= end):
                     return remaining
+            elif all(self._is_newly_bypassed(lock.lock_version) for lock in page.locks):
+                return remaining
             else:
                 key = page.locks[-1].key + b"\0"
+
+    def _is_newly_bypassed(self, start_ts: int) -> bool:
+        return start_ts in self._bypassed and start_ts not in self._bypassed_before
 
     def end(self, lock: LockInfo) -> OpenLock | None:
         """Resolve a lock that blocks a write, and its transaction's other locks in the same Region.
@@ -117,22 +135,29 @@ class LockResolver:
         return open_lock
 
     def _find_outcomes(
-        self, locks: Iterable[LockInfo], now: int
+        self, locks: Iterable[LockInfo], now: int, read_ts: int = 0
     ) -> tuple[dict[int, _Outcome], OpenLock | None]:
         """Find out whether the transactions that own these locks were committed or rolled back.
 
         Return two things: a dict from each ended transaction's start_ts to its outcome, and the
         first lock whose transaction is still open (or None). As a side effect, a transaction whose
-        lock TTL has expired is rolled back or committed.
+        lock TTL has expired is rolled back or committed. If `read_ts` is set, live transactions are
+        pushed past it, and those that can only commit after it are bypassed instead of returned.
         """
         outcomes: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
         open_lock = None
         for lock in locks:
             start_ts = lock.lock_version
+            if start_ts in self._bypassed:
+                continue
             if start_ts not in outcomes and start_ts not in undecided:
-                found = self._find_outcome(lock, now)
-                if isinstance(found, _Outcome):
+                found = self._find_outcome(lock, now, read_ts)
+                if found == _PUSHED or (
+                    isinstance(found, _Outcome) and 0 < read_ts < found.commit_ts
+                ):
+                    self._bypassed.add(start_ts)
+                elif isinstance(found, _Outcome):
                     outcomes[start_ts] = found
                 else:
                     undecided[start_ts] = found
@@ -141,40 +166,44 @@ class LockResolver:
                 open_lock = OpenLock(lock.key, lock.primary_lock, start_ts, why)
         return outcomes, open_lock
 
-    def _find_outcome(self, lock: LockInfo, now: int) -> _Outcome | str:
+    def _find_outcome(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
         """Return the outcome of a lock's transaction, or the reason why it has none yet.
 
         An expired transaction is rolled back or committed by this call.
         """
         start_ts = lock.lock_version
         if start_ts not in self._known:
-            if not _has_expired(start_ts, lock.lock_ttl, now):
+            has_expired = _has_expired(start_ts, lock.lock_ttl, now)
+            if not has_expired and not read_ts:
                 return _ALIVE
-            found = self._ask_primary(lock, now)
+            found = self._ask_primary(lock, now, read_ts)
             if not isinstance(found, _Outcome):
                 return found
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
             self._known[start_ts] = found
-            self.ended += 1
+            self.ended += has_expired and not 0 < read_ts < found.commit_ts
         return self._known[start_ts]
 
-    def _ask_primary(self, lock: LockInfo, now: int) -> _Outcome | str:
-        status = self._status(lock, now)
+    def _ask_primary(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
+        status = self._status(lock, now, read_ts)
         if status.error.HasField("txn_not_found"):
+            if not _has_expired(lock.lock_version, lock.lock_ttl, now):
+                return _ALIVE  # Its primary lock may still be on the way.
             # The primary lock is missing and the TTL has expired, so prevent a late prewrite.
-            status = self._status(lock, now, rollback_if_not_exist=True)
+            status = self._status(lock, now, read_ts, rollback_if_not_exist=True)
         check_answer(status.error)
         if status.lock_ttl and status.lock_info.use_async_commit:
             if not _has_expired(lock.lock_version, status.lock_ttl, now):
-                return _ALIVE
+                # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
+                return _PUSHED if 0 < read_ts < status.lock_info.min_commit_ts else _ALIVE
             end = self._end_async(status.lock_info)
             if end is not None:
                 return end
-            status = self._status(lock, now, force_sync_commit=True)
+            status = self._status(lock, now, read_ts, force_sync_commit=True)
             check_answer(status.error)
         if status.lock_ttl:
-            return _ALIVE
+            return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
             return f"TiKV did not commit or roll back its transaction (action {status.action})"
         return _Outcome(status.commit_version)
@@ -183,18 +212,19 @@ class LockResolver:
         self,
         lock: LockInfo,
         now: int,
+        read_ts: int,
         *,
         rollback_if_not_exist: bool = False,
         force_sync_commit: bool = False,
     ) -> CheckTxnStatusResponse:
         """Send CheckTxnStatus for the transaction that owns `lock`, and return TiKV's response.
 
-        The request leaves caller_start_ts unset, so that TiKV does not push the min_commit_ts of a
-        running transaction forward.
+        Unless `read_ts` is 0, TiKV pushes the min_commit_ts of a running transaction past it.
         """
         request = kvrpcpb_pb2.CheckTxnStatusRequest(
             primary_key=lock.primary_lock,
             lock_ts=lock.lock_version,
+            caller_start_ts=read_ts,
             current_ts=now,
             verify_is_primary=True,
             rollback_if_not_exist=rollback_if_not_exist,

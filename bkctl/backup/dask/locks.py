@@ -6,14 +6,14 @@ locks and queries the stores for their status, as a local worker queries its sto
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.backup.dask.remote import RemoteSource
 from bkctl.backup.model.range_progress import group_by_store, span_of
 from bkctl.backup.worker.key_routes import Routes
 from bkctl.mvcc.format.keys import decode_data_key
-from bkctl.mvcc.format.lock import DecidedLock, parse_lock
+from bkctl.mvcc.format.lock import DecidedLock, Lock, parse_lock
 from bkctl.mvcc.scan.lock_inference import Home
 from bkctl.mvcc.scan.lock_resolution import LockDecider
 from bkctl.regions.plan import BackupRange
@@ -22,7 +22,8 @@ from bkctl.regions.plan import BackupRange
 class RemoteLockDecisions:
     """The outcomes of the transactions whose locks block a distributed backup.
 
-    The locks are grouped by store index and sorted by key.
+    The locks are grouped by store index and sorted by key. In each key range, one lock stands for
+    all locks of its transaction.
     """
 
     def __init__(self, locks_by_store: Sequence[Sequence[DecidedLock]]) -> None:
@@ -54,9 +55,23 @@ def decide_locks(
     decided: list[list[DecidedLock]] = []
     for source, own in zip(sources, group_by_store(ranges, len(sources)), strict=True):
         locks = source.blocking_locks(list(map(span_of, own)), end_ts) if own else []
-        found = (decider.decide(decode_data_key(key), parse_lock(value)) for key, value in locks)
+        found = (decider.decide(key, lock) for key, lock in _one_per_transaction(locks, own))
         decided.append(sorted(filter(None, found), key=lambda lock: lock.key))
     return RemoteLockDecisions(decided)
+
+
+def _one_per_transaction(
+    locks: Iterable[tuple[bytes, bytes]], ranges: Sequence[BackupRange]
+) -> Iterator[tuple[bytes, Lock]]:
+    """Yield the raw user key and the lock of each transaction's first lock in each key range."""
+    starts = sorted(brange.data_start_key for brange in ranges)
+    seen: set[tuple[int, int, bytes]] = set()
+    for data_key, value in locks:
+        lock = parse_lock(value)
+        identity = bisect_right(starts, data_key), lock.start_ts, lock.primary
+        if identity not in seen:
+            seen.add(identity)
+            yield decode_data_key(data_key), lock
 
 
 def _home(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> Home:

@@ -2,7 +2,8 @@
 
 The cluster's answer is not assumed to be applied on this store. A range succeeds only when a new
 store snapshot no longer has the locks; it then also has their outcome, which TiKV writes
-atomically. Live transactions are left alone, and their ranges remain failed.
+atomically. A live transaction is pushed past the end timestamp, and its locks are then bypassed. If
+it cannot be pushed, its ranges remain failed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.dispatcher import RunResult
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from bkctl.security import Tls
     from bkctl.tikv.locks import LockResolver
     from bkctl.tikv.pd import PdClient
+    from bkctl.tikv.settled_tso import SettledTso
 
 _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
@@ -38,11 +40,26 @@ Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
 
 class OnlineCluster(Struct, frozen=True):
     """The PD addresses of a running cluster (comma-separated HOST:PORT or URLs) and its TLS
-    settings.
+    settings, with what a run has learned from that cluster.
+
+    - `settled`: a TSO at which the store snapshots of this run are complete, if one was taken.
+    - `bypassed`: by end timestamp, the start_ts of the transactions that can only commit later.
     """
 
     pd: str
     tls: Tls | None = None
+    settled: SettledTso | None = None
+    bypassed: dict[int, set[int]] = field(default_factory=dict)
+
+    def bypassed_at(self, end_ts: int) -> set[int]:
+        """Return the modifiable set of transactions whose locks a read at `end_ts` ignores."""
+        return self.bypassed.setdefault(end_ts, set())
+
+    def is_stopped(self) -> bool:
+        """Return whether PD confirms that no TiKV store is running."""
+        from bkctl.tikv.store_states import fetch_store_states
+
+        return fetch_store_states(self.pd, self.tls).are_all_stopped
 
 
 def resolve_locks(
@@ -144,7 +161,8 @@ class AskCluster(Struct, frozen=True):
                     f"--pd {self.cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
                     f"belongs to cluster {self.cluster_id}; specify the PD of the store's cluster"
                 )
-            yield LockResolver(StoreClient(pd, self.api_version))
+            stores = StoreClient(pd, self.api_version)
+            yield LockResolver(stores, self.cluster.bypassed_at(self.end_ts))
 
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:

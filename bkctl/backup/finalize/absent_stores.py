@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
     """Return a note that names the stores that have voters but were not read, if there are any.
 
-    `choices` has the selected replica by Region ID, and `read` the IDs of the stores that were read.
+    `choices` has the selected replica by Region ID. `read` has the IDs of the stores read.
     """
     absent = sorted(
         {

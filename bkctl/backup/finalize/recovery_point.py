@@ -13,6 +13,8 @@ machine's clock shows that it had passed. The store's own commits then set the l
 
 - A Region was read beyond its commit index, and can contain writes that were never committed.
 
+The first two do not apply to a Region that is read at a settled TSO (`settled_regions`).
+
 `bkctl.repository.backup_dir.recovery_point` describes how the result is used.
 """
 
@@ -20,11 +22,12 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.backup.finalize.settled_regions import settled_regions
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.format.keys import MAX_TS
@@ -53,8 +56,7 @@ def with_recovery_points(
 
     The recovery point is the latest timestamp up to which the range has no missing writes.
     """
-    end_ts = _guaranteed_end_ts(job, newest_commit_ts)
-    limited_ranges = _ranges_with_earlier_recovery_point(job, read, end_ts)
+    end_ts, limited_ranges = _limits(job, read, newest_commit_ts)
     recovery_points = RecoveryPoints.of(
         [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in limited_ranges)]
     )
@@ -69,11 +71,9 @@ def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
     at that time. Return a copy of the plan `read` with these marks.
     """
     scope = job.scope
-    end_ts = scope.end_ts
-    if not scope.has_plain_keys and _guaranteed_end_ts(job, MAX_TS) >= end_ts:
-        incomplete = KeySet.of(
-            keys for keys, _ in _ranges_with_earlier_recovery_point(job, read, end_ts)
-        )
+    end_ts, limited_ranges = _limits(job, read, MAX_TS)
+    if not scope.has_plain_keys and end_ts >= scope.end_ts:
+        incomplete = KeySet.of(keys for keys, _ in limited_ranges)
         if not incomplete:
             return read
     else:
@@ -169,18 +169,24 @@ def _last_active_ts(source: OpenStore, started_at: float) -> int:
     return compose(int(min(started_at, written_at) * 1000))
 
 
-def _ranges_with_earlier_recovery_point(
-    job: Job, read: ReadPlan, end_ts: int
-) -> Iterator[tuple[KeyRange, int]]:
-    """Yield each planned key range that may be missing writes from before `end_ts`.
+def _limits(
+    job: Job, read: ReadPlan, newest_commit_ts: int
+) -> tuple[int, list[tuple[KeyRange, int]]]:
+    """Return the backup's general recovery point, and the planned key ranges with an earlier one.
 
     Each range comes with its recovery point, the latest timestamp up to which it has all writes.
     """
+    guaranteed_ts, settled = _guaranteed_end_ts(job, newest_commit_ts), settled_regions(job, read)
+    end_ts = job.scope.end_ts if settled else guaranteed_ts
     by_region = _recovery_points_by_region(job, read)
+    limited = []
     for brange in (*read.plan.ranges, *read.plan.unchanged):
         recovery_point = by_region.get(brange.region.id, by_region.get(0, end_ts))
+        if brange.region.id not in settled:
+            recovery_point = min(recovery_point, guaranteed_ts)
         if recovery_point < end_ts:
-            yield KeyRange(brange.raw_start_key, brange.raw_end_key), recovery_point
+            limited.append((KeyRange(brange.raw_start_key, brange.raw_end_key), recovery_point))
+    return end_ts, limited
 
 
 def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:

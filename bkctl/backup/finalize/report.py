@@ -11,6 +11,7 @@ from msgspec import structs
 
 from bkctl import __version__
 from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.finalize.absent_stores import describe_absent_stores
 from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
@@ -78,7 +79,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         lost=lost,
         uncovered=read.cover.uncovered,
         replicas=read.replicas,
-        notes=read.notes,
+        notes=(*read.notes, *_absent_stores(job)),
         minority=read.minority,
         skipped=plan.skipped,
         gaps=tuple(
@@ -90,6 +91,13 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         ),
     )
     return with_statistics(report, result)
+
+
+def _absent_stores(job: Job) -> tuple[str, ...]:
+    stores = job.stores
+    if stores.choices is None or len(stores.sources) == 1:
+        return ()
+    return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:

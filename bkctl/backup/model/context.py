@@ -60,6 +60,8 @@ class Job(Struct, frozen=True):
     - `reads_all`: whether an incremental backup also reads the ranges that cannot have
       changed.
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
+    - `running_quorums`: for a per-store backup, the IDs of the Regions that have a quorum of
+      running stores among the parts, if known.
     """
 
     request: BackupRequest
@@ -75,6 +77,7 @@ class Job(Struct, frozen=True):
     resumes: bool = False
     reads_all: bool = False
     knows_gc: bool = False
+    running_quorums: frozenset[int] | None = None
 
     @property
     def is_part(self) -> bool:

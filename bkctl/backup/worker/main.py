@@ -28,6 +28,7 @@ from bkctl.backup.worker.txn_range import Advance, BaseChain, Ranges
 from bkctl.backup.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.process import heartbeat
 from bkctl.process.events import PhaseSeconds
@@ -96,10 +97,7 @@ class _Opened:
             return None
 
         def open_stores() -> Iterator[Database]:
-            for number, view in enumerate(task.views):
-                if number not in self._deciding:
-                    self._deciding[number] = open_database(view.deciding_dir, view.source)
-                yield self._deciding[number]
+            return (self._whole_store(task, number) for number in range(len(task.views)))
 
         if task.routes is None:
             return LockDecider(open_stores)
@@ -110,6 +108,24 @@ class _Opened:
             return None if number is None else list(open_stores())[number]
 
         return LockDecider(open_stores, home)
+
+    def bypass(self, task: BackupTask, own_view: int) -> Bypass:
+        """Return the transactions whose locks a scan of the store `own_view` ignores.
+
+        Primary locks are looked up in that store, and in the others unless they are remote.
+        """
+        others = [n for n, view in enumerate(task.views) if n != own_view and not view.place]
+        return Bypass(
+            task.end_ts,
+            task.bypassed,
+            lambda: (self._whole_store(task, number) for number in (own_view, *others)),
+        )
+
+    def _whole_store(self, task: BackupTask, number: int) -> Database:
+        if number not in self._deciding:
+            view = task.views[number]
+            self._deciding[number] = open_database(view.deciding_dir, view.source)
+        return self._deciding[number]
 
     def close(self) -> None:
         if self._saver is not None:
@@ -284,7 +300,10 @@ class JobRun:
             is_unchanged = self._ranges.is_unchanged(place, database, advance)
             files: list[PendingFile] = []
             if not is_unchanged:
-                files = self._ranges.backup(place, database, saver, advance, decider, decided)
+                bypass = _opened.bypass(self.task, brange.view)
+                files = self._ranges.backup(
+                    place, database, saver, advance, decider, decided, bypass
+                )
         except BkctlError as e:
             if isinstance(e, CancelledError):
                 raise

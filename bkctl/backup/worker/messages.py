@@ -104,6 +104,7 @@ class BackupTask(Struct, frozen=True):
     - `hidden`: a file of keys to skip (`bkctl.store.scan.excluded_keys`).
     - `base`: the names of the earlier backups, oldest first, with which ranges are compared.
     - `has_free_core`: whether there are fewer workers than CPU cores.
+    - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -127,6 +128,7 @@ class BackupTask(Struct, frozen=True):
     hidden: Path | None = None
     base: tuple[str, ...] = ()
     has_free_core: bool = True
+    bypassed: tuple[int, ...] = ()
 
     @property
     def raw_layout(self) -> RawLayout:

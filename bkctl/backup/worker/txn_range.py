@@ -23,6 +23,7 @@ from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.changed_scan import BaseMismatchError, ChangedScanner
+from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
@@ -106,6 +107,7 @@ class Ranges:
         advance: Advance,
         decider: Decider | None = None,
         decided: list[DecidedLock] | None = None,
+        bypass: Bypass | None = None,
     ) -> list[PendingFile]:
         """Back up the key range at index `place`, and return its files, which may still be
         uploading.
@@ -116,6 +118,7 @@ class Ranges:
         - `decider`: looks up the outcome of a lock's transaction. Locks that it resolves do not
           block the range.
         - `decided`: an output list that receives the resolved locks.
+        - `bypass`: the transactions whose locks are ignored, because they can only commit later.
 
         Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
@@ -144,7 +147,7 @@ class Ranges:
 
         def alone(key_sum: bytes = b"") -> list[PendingFile]:
             scanner = self._scanner(place, place + 1, database, key_sum)
-            locks = scanner.check_locks(decider)
+            locks = scanner.check_locks(decider, bypass)
             files = self._open_output(place, saver)
             try:
                 pending = self._fill(files, scanner, brange, database, advance)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
+from msgspec.structs import replace
+
+from bkctl.codec.tso import IN_FLIGHT, parse_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
 from bkctl.commands.backup.part_options import Parts
 from bkctl.commands.framework.declare import (
@@ -14,6 +17,7 @@ from bkctl.commands.framework.declare import (
     ProgressMode,
     RateLimit,
     ReadAll,
+    notify,
     option,
     parse_rate_limit,
     required,
@@ -37,6 +41,8 @@ from bkctl.commands.parsing.sizes_durations import duration
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
     from bkctl.store.open_store import SourceOptions
+
+_DEFAULT_LOCK_WAIT_SECONDS = 600
 
 
 class Following(OptionGroup, frozen=True):
@@ -78,8 +84,8 @@ class Locks(OptionGroup, frozen=True):
             "--resolve-locks/--no-resolve-locks",
             help=(
                 "Resolve transaction locks by looking up each transaction's status in the "
-                "store. With --pd, the cluster resolves abandoned transactions. Default: on "
-                "if TiKV is stopped and --pd is not set."
+                "store. With --pd, the cluster resolves abandoned transactions, and running ones "
+                "commit after the end timestamp. Default: on with --pd, or if TiKV is stopped."
             ),
         ),
     ] = None
@@ -88,7 +94,10 @@ class Locks(OptionGroup, frozen=True):
         option(
             "--wait-locks",
             metavar="SPAN",
-            help="How long to retry key ranges that contain transaction locks, such as 30s.",
+            help=(
+                "How long to retry key ranges that contain transaction locks, such as 30s. "
+                "Default: 10m if locks are resolved with --pd, otherwise 0s."
+            ),
         ),
     ] = None
 
@@ -125,9 +134,9 @@ Pd = Annotated[
         "--pd",
         metavar="URL",
         help=(
-            "PD address, used to get the GC safe point. Also used for --keyspace NAME, "
-            "--region-map pd and --resolve-locks. Several comma-separated addresses are "
-            "tried in order."
+            "PD address, used to get the end timestamp, hold back GC and resolve transaction "
+            "locks. Also used for --keyspace NAME and --region-map pd. Several comma-separated "
+            "addresses are tried in order."
         ),
     ),
 ]
@@ -230,6 +239,8 @@ class BackupOptions(OptionGroup, frozen=True):
         `dask` holds the settings of a backup on a Dask cluster. If it is set, the stores that it
         lists are backed up instead of those in --db. `jobs` is the number of worker processes.
         Raise UsageError if an option is invalid.
+
+        With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
         """
         from bkctl.backup.dispatch.lock_retry import Timeout
         from bkctl.backup.dispatch.resolve_locks import OnlineCluster
@@ -244,10 +255,16 @@ class BackupOptions(OptionGroup, frozen=True):
             keys.window_of(pd, tls, is_raw=raw.raw) if read_window is None else (b"", b"")
         )
         cluster = None if pd is None else OnlineCluster(pd, tls)
+        resolves_locks = self._resolves_locks(stores, dask)
+        if waits is None and cluster is not None and resolves_locks:
+            waits = _DEFAULT_LOCK_WAIT_SECONDS
         pd_has_other_use = (
-            keys.has_name or self.regions_from == "pd" or bool(self.locks.resolve_locks)
+            keys.has_name
+            or self.regions_from == "pd"
+            or resolves_locks
+            or (window.end_ts is None and not raw.raw)
         )
-        return BackupRequest(
+        request = BackupRequest(
             source=stores[0],
             others=tuple(stores[1:]),
             chooses=self.regions_from == "store",
@@ -271,7 +288,7 @@ class BackupOptions(OptionGroup, frozen=True):
             gc_hold=self.collection.hold(cluster),
             wait_locks=None if waits is None else Timeout(waits),
             wait_lock=self.wait_lock or 0,
-            resolve_locks=self._resolves_locks(stores, dask),
+            resolve_locks=resolves_locks,
             cluster=cluster,
             cipher=self.encryption.cipher(),
             read_all=self.following.read_all,
@@ -282,6 +299,31 @@ class BackupOptions(OptionGroup, frozen=True):
             read_window=read_window,
             compared=self.compared(),
         )
+        request = self._settle(request)
+        if window.ends_by_clock and dask is None and request.scope.end_ts == window.end:
+            check_clock(store.path for store in stores)
+        return request
+
+    def _settle(self, request: BackupRequest) -> BackupRequest:
+        """Return `request` with a settled TSO, which is also the default end timestamp.
+
+        None is needed without --pd, for RawKV, or if no commit can be in flight at --end-ts.
+        """
+        window, cluster = self.window, request.cluster
+        if cluster is None or self.raw.raw or window.end < parse_timestamp("now") - IN_FLIGHT:
+            return request
+        from bkctl.tikv.settled_tso import take_settled_tso
+
+        settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0)
+        if settled is None:
+            return request
+        end_ts = settled.ts if window.end_ts is None else window.end
+        window.check(end_ts)
+        return replace(
+            request,
+            scope=replace(request.scope, end_ts=end_ts),
+            cluster=replace(cluster, settled=settled),
+        )
 
     def _stores(self, dask: DaskChoice | None) -> list[SourceOptions]:
         stores = self.access.openings(
@@ -290,8 +332,6 @@ class BackupOptions(OptionGroup, frozen=True):
             salvages=self.skip_damaged,
             store_id=self.store_id,
         )
-        if self.window.ends_by_clock and dask is None:
-            check_clock(store.path for store in stores)
         if len(stores) > 1 or dask:
             check_region_map(self.regions_from)
         return stores
@@ -299,16 +339,18 @@ class BackupOptions(OptionGroup, frozen=True):
     def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
         """Return whether the backup should resolve the locks of unfinished transactions itself.
 
-        Unless the user chose explicitly, it does so only in a local backup of stopped TiKV stores,
-        because no TiKV process will resolve their locks. --pd, --part, --skip-damaged and --raw
-        also turn this default off.
+        Unless the user chose explicitly, it does so with --pd, and in a local backup of stopped
+        TiKV stores without --part, because no TiKV process will resolve their locks.
+        --skip-damaged and --raw turn this default off.
         """
         from bkctl.store.datadir.layout import is_in_use
 
         if self.locks.resolve_locks is not None:
             return self.locks.resolve_locks
-        if dask or self.pd or self.parts.part or self.skip_damaged or self.raw.raw:
+        if self.skip_damaged or self.raw.raw:
             return False
+        if self.pd or dask or self.parts.part:
+            return bool(self.pd)
         return not any(is_in_use(store.path) for store in stores)
 
 

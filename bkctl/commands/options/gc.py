@@ -52,8 +52,8 @@ class GarbageCollection(OptionGroup, frozen=True):
         PD.
 
         Return None if neither --gc-safe-point nor --pd is set. Raise UsageError if both are set,
-        since --pd would have no effect. Pass `pd_has_other_use=True` to allow both when another
-        option, such as --region-map pd, needs PD.
+        since --pd would have no effect. Pass `pd_has_other_use=True` to allow both when the backup
+        needs PD for something else, such as its end timestamp, its locks or --region-map pd.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not pd_has_other_use:

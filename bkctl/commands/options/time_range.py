@@ -42,8 +42,8 @@ class Window(OptionGroup, frozen=True, dict=True):
             metavar="TS",
             parser=parse_ts,
             help=(
-                "Back up the data as of this time (default: now). Accepts a TSO, an RFC 3339 "
-                "time, now, or a relative time such as -15m."
+                "Back up the data as of this time (default: now, by PD's clock with --pd). Accepts "
+                "a TSO, an RFC 3339 time, now, or a relative time such as -15m."
             ),
         ),
     ] = None
@@ -65,12 +65,16 @@ class Window(OptionGroup, frozen=True, dict=True):
         """
         return self.end_ts is None or isinstance(self.end_ts, FromClock)
 
-    def check(self) -> None:
-        """Raise UsageError if the start timestamp is later than the end timestamp."""
-        if self.start > self.end:
+    def check(self, end: int | None = None) -> None:
+        """Raise UsageError if the start timestamp is later than the end timestamp.
+
+        `end` replaces the end timestamp, for a backup that takes it from PD.
+        """
+        end = self.end if end is None else end
+        if self.start > end:
             raise UsageError(
                 f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts "
-                f"{self.end} ({format_ts(self.end)})"
+                f"{end} ({format_ts(end)})"
             )
 
     def warn_of_future(self) -> None:

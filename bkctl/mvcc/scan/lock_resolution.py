@@ -82,7 +82,7 @@ class LockDecider:
           if the cluster is offline.
         """
         self._open_stores, self._home = open_stores, home
-        self._known: dict[tuple[bytes, int], tuple[int | None, bool]] = {}
+        self._known: dict[tuple[bytes, int], tuple[int | None, bool] | None] = {}
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
         """Return the status of a lock's transaction, or None if the stores do not show it."""
@@ -93,10 +93,10 @@ class LockDecider:
             found, is_presumed = self._find_end(*asked), False
             if found is None and self._home is not None:
                 found, is_presumed = infer_txn_outcome(*asked, self._home, self._find_end), True
-            if found is None:
-                return None
-            self._known[asked] = found[0], is_presumed
-        commit_ts, is_presumed = self._known[asked]
+            self._known[asked] = None if found is None else (found[0], is_presumed)
+        if (known := self._known[asked]) is None:
+            return None
+        commit_ts, is_presumed = known
         return DecidedLock(raw_key, lock.primary, lock.start_ts, commit_ts, is_presumed)
 
     def _find_end(self, primary: bytes, start_ts: int) -> End | None:

@@ -7,6 +7,7 @@ The scanner checks locks, reads versions, selects the visible ones with
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterator
 from typing import Protocol
 
@@ -18,11 +19,13 @@ from bkctl.mvcc.entries.entry_batch import BATCH_LIMIT, EntryBatch, EntrySegment
 from bkctl.mvcc.format.keys import MAX_TS, decode_data_key
 from bkctl.mvcc.format.lock import LOCK_REMEDY, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.scan.default_cf_values import LongValues
+from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider, WithDecided, committed_records
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 
+_MOST_LISTED = 32
 _LOCKS_AT_A_TIME = 1024
 # Limit the batch size, because a scan can only be stopped or report progress between batches.
 _LONG_BATCH_BYTES = 16 << 20
@@ -77,28 +80,41 @@ class EntryScanner:
         """
         return self.picker.newest_ts
 
-    def check_locks(self, decider: Decider | None = None) -> list[DecidedLock]:
+    def check_locks(
+        self, decider: Decider | None = None, bypass: Bypass | None = None
+    ) -> list[DecidedLock]:
         """Check the scanned range for transaction locks that block a read at `end_ts`.
 
         Return the locks that `decider` could resolve. Their values are included in the scan if they
         were committed by `end_ts`. Raise KeyIsLockedError for the first lock that cannot be
-        resolved.
+        resolved, unless `bypass` shows that its transaction can only commit later.
+
+        A transaction can have millions of locks. If it adds nothing to the scan, only its first
+        locks are returned.
         """
         decided: list[DecidedLock] = []
+        counts: Counter[int] = Counter()
         for data_key, value in self._locks():
             raw_key = decode_data_key(data_key)
             try:
                 lock = _lock_at(data_key, value)
                 if not lock.blocks(raw_key, self._end_ts):
                     continue
+                if bypass is not None and lock.start_ts in bypass.known:
+                    continue
                 found = None if decider is None else decider.decide(raw_key, lock)
+                if found is None and bypass is not None and bypass.learn(lock):
+                    continue
             except CorruptionError as e:
                 # Whether the lock or its primary's record is corrupt, this key is the one affected.
                 e.raw_key = raw_key
                 raise
             if found is None:
                 raise _locked_error(raw_key, lock, decider)
-            decided.append(found)
+            counts[lock.start_ts] += 1
+            is_read = found.commit_ts is not None and found.commit_ts <= self._end_ts
+            if is_read or counts[lock.start_ts] <= _MOST_LISTED:
+                decided.append(found)
         if decider is not None and decided:
             self.count_decided(decider)
         return decided

@@ -1,0 +1,54 @@
+"""Find the Regions whose backup is complete at its end timestamp because a TSO was settled.
+
+Every commit up to a settled TSO is in the Raft logs of a quorum (`bkctl.tikv.settled_tso`). Only
+running stores count for that quorum, because a stopped store may be an old copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from bkctl.backup.model.context import Job, ReadPlan
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.cluster.replica_choice import Choice
+
+
+def settled_regions(job: Job, read: ReadPlan) -> frozenset[int]:
+    """Return the IDs of the Regions that have no commits in flight at the end timestamp."""
+    cluster, stores = job.request.cluster, job.stores
+    settled = None if cluster is None else cluster.settled
+    if (
+        settled is None
+        or settled.cluster_id != stores.ident.cluster_id
+        or settled.ts < job.scope.end_ts
+    ):
+        return frozenset()
+    if job.running_quorums is not None:
+        return job.running_quorums
+    running = {source.ident.store_id for source in stores.sources if source.is_live}
+    if job.is_part:
+        planned = (*read.plan.ranges, *read.plan.unchanged) if running else ()
+        return frozenset(brange.region.id for brange in planned)
+    if stores.choices is not None:
+        return running_quorums(stores.choices, running)
+    return frozenset(
+        each.region_id for each in stores.replica_statuses if _has_quorum(each, running)
+    )
+
+
+def running_quorums(choices: Mapping[int, Choice], running: Collection[int]) -> frozenset[int]:
+    """Return the IDs of the Regions that have a quorum on the stores with the IDs `running`."""
+    return frozenset(
+        region_id
+        for region_id, choice in choices.items()
+        if choice.has_majority and _has_quorum(choice.config, running)
+    )
+
+
+def _has_quorum(config: ReplicaStatus, running: Collection[int]) -> bool:
+    return all(
+        2 * sum(voter in running for voter in voters) > len(voters)
+        for voters in (config.voters, config.outgoing or config.voters)
+    )

@@ -1,0 +1,81 @@
+"""Ask PD's HTTP API which stores have stopped sending heartbeats. Its gRPC API does not say.
+
+    GET <pd>/pd/api/v1/stores
+    {"stores": [{"store": {"id": 1, "state_name": "Up"}, "status": {"leader_count": 7}}]}
+
+A store is Disconnected after 20 seconds without a heartbeat, and Down after max-store-down-time.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.errors import UsageError
+from bkctl.regions.pd_server import ask_pd
+from bkctl.security import Tls
+
+
+class _Label(Struct):
+    key: str = ""
+    value: str = ""
+
+
+class _Store(Struct):
+    id: int
+    state_name: str
+    labels: tuple[_Label, ...] = ()
+
+
+class _Status(Struct):
+    leader_count: int = 0
+
+
+class _Entry(Struct):
+    store: _Store
+    status: _Status
+
+
+class _Listing(Struct):
+    stores: tuple[_Entry, ...]
+
+
+class StoreStates(Struct, frozen=True):
+    """What PD knows about stopped stores. The defaults assume that all stores are running.
+
+    - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
+    - `are_all_stopped`: whether no TiKV store sends heartbeats.
+    """
+
+    leaderless: frozenset[int] = frozenset()
+    are_all_stopped: bool = False
+
+
+def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
+    """Return the states of the stores. If PD does not tell, assume that all are running."""
+    try:
+        return ask_pd(urls, "/pd/api/v1/stores", read_store_states, tls)
+    except UsageError:
+        return StoreStates()
+
+
+def read_store_states(document: object) -> StoreStates:
+    """Interpret PD's list of stores; raise ValueError if `document` is something else."""
+    try:
+        listed = msgspec.convert(document, _Listing).stores
+    except msgspec.ValidationError as e:
+        raise ValueError(f"the response is not a list of stores: {e}") from None
+    tikv = [each for each in listed if not any(map(_is_tiflash, each.store.labels))]
+    silent = [each for each in tikv if each.store.state_name in ("Disconnected", "Down")]
+    return StoreStates(
+        frozenset(
+            each.store.id
+            for each in silent
+            if each.store.state_name == "Down" or not each.status.leader_count
+        ),
+        are_all_stopped=bool(tikv) and len(silent) == len(tikv),
+    )
+
+
+def _is_tiflash(label: _Label) -> bool:
+    return label.key == "engine" and label.value.startswith("tiflash")
