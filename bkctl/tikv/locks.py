@@ -78,9 +78,9 @@ class LockResolver:
 
         Return the first lock that remains. If there is none, return None: the leaders of all
         Regions in the range have then applied the outcomes. Also return None as soon as a page
-        holds only newly bypassed locks, because there may be millions more, and the caller finds any
-        other lock faster by reading again. Raise ClusterError if the cluster does not respond in
-        time or returns inconsistent results.
+        holds only newly bypassed locks, because there may be millions more, and the caller finds
+        any other lock faster by reading again. Raise ClusterError if the cluster does not respond
+        in time or returns inconsistent results.
         """
         remaining: OpenLock | None = None
         key, tries, previous = start, 0, None

@@ -44,3 +44,23 @@ def test_latest_safe_point_of_several_stores_is_used(tmp_path: Path) -> None:
         for source in sources:
             source.close()
     assert told == parse_timestamp("2026-01-06T00:00:00Z")
+
+
+def test_safe_point_is_found_without_the_meta_keys_in_its_store(tmp_path: Path) -> None:
+    with TikvStore(tmp_path / "meta") as store:
+        MadeTidb(store, START_TS)
+    with TikvStore(tmp_path / "rows") as store:
+        for handle, (name, day) in enumerate(
+            [(b"tikv_gc_safe_point", 6), (b"tikv_gc_last_run_time", 7)]
+        ):
+            key, row = (
+                row_key(20, number(handle + 8)),
+                {1: name, 2: b"2026010%d-00:00:00.0 +0000" % day},
+            )
+            store.must_prewrite_put(key, row_v1(row), key, START_TS)
+            store.must_commit(key, START_TS, START_TS + 1)
+    meta, rows = (Source(SourceOptions(tmp_path / name)) for name in ("meta", "rows"))
+    with Stores([meta, rows], None, allow_minority=False) as both:
+        alone = Stores([rows], None, allow_minority=False)
+        expected = parse_timestamp("2026-01-06T00:00:00Z")
+        assert (stored_safe_point(both), stored_safe_point(alone)) == (expected, expected)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR, draw_orphans, expected
@@ -48,7 +49,33 @@ def test_an_active_transaction_is_left_alone(tmp_path: Path) -> None:
         alone = backup_of(cluster, "a", "--resolve-locks")
         assert alone.returncode == 4
         assert "--pd" in alone.stderr
-        asked = backup_of(cluster, "b", "--resolve-locks", "--pd", cluster.pd_address, *options)
+        asked = backup_of(
+            cluster,
+            "b",
+            "--resolve-locks",
+            "--pd",
+            cluster.pd_address,
+            "--wait-locks",
+            "0s",
+            *options,
+        )
         assert asked.returncode == 4
         assert "its transaction is alive" in asked.stderr
         assert cluster.locks() == {b"k": held}
+
+
+def test_pd_alone_gives_the_timestamp_and_bypasses_a_running_transaction(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1) as cluster:
+        cluster.advance(30)
+        start_ts = cluster.now()
+        cluster.commit(b"a", start_ts - 2, start_ts - 1, b"old")
+        held = Lock("P", b"k", start_ts, 600_000, b"new", min_commit_ts=start_ts + 1)
+        for key in (b"a", b"k"):
+            cluster.lock(key, held)
+        source = ("--db", cluster.store_path(1), "--region-map", "store", "--jobs", 1)
+        target = ("--storage", tmp_path / "r", "--name", "b", "--json")
+        done = bkctl("backup", *source, *target, "--pd", cluster.pd_address)
+        assert done.code == 0, done.stderr
+        assert start_ts < done.document["end_ts"] < cluster.locks()[b"k"].min_commit_ts
+        assert done.document["decided_locks"] == []
+        assert pairs_in(tmp_path / "r" / "b") == {b"a": b"old"}

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from tests.support.fake_cluster.pd_config import Rejected, put_resource_group, put_rule_groups
 from tests.support.fake_cluster.placement import Placement
 from tests.support.fake_cluster.regions import Region
-from tests.support.fake_cluster.state import State
+from tests.support.fake_cluster.state import State, Store
 
 _GRPC_BEGINS = b"PRI"
 _PIECE = 1 << 16
@@ -179,12 +179,23 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         return {"version": f"v{placement.version}"}
     if path == "gc/safepoint":
         return {"gc_safe_point": placement.safe_point, "service_gc_safe_points": []}
+    if path == "stores":
+        return {"stores": [_store(state, store) for store in state.stores.values()]}
     if path == "regions":
         return _regions(list(state.regions))
     if path == "regions/key":
         start = query.get("key", "").encode("latin-1")
         return _regions(state.regions.scan(start, b"", int(query.get("limit", "16"))))
     raise LookupError(path)
+
+
+def _store(state: State, store: Store) -> object:
+    labels = [{"key": "engine", "value": "tiflash"}] if store.is_tiflash else []
+    leaders = sum(region.leader.store_id == store.id for region in state.regions)
+    return {
+        "store": {"id": store.id, "state_name": store.state_name, "labels": labels},
+        "status": {"leader_count": leaders},
+    }
 
 
 def _post(
