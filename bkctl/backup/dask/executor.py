@@ -237,7 +237,7 @@ class DaskExecutor:
         return stores
 
     def _leave_out(self, failed: StoreFailedError) -> bool:
-        """Return whether to continue without a store that cannot be opened, which is then removed."""
+        """Remove a store that cannot be opened if that is allowed; return whether it was."""
         return False
 
     def _storage_for(

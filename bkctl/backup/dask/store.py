@@ -149,7 +149,7 @@ class WorkerStore:
             return False
 
     def receive_file(self, path: Path, content: bytes) -> None:
-        """Keep a copy of the coordinator's file `path`, for tasks that have that path in a field."""
+        """Keep a copy of the coordinator's file `path`, for tasks that refer to that path."""
         self._received[path] = self._source.add_file(f"shared-{len(self._received)}", [content])
 
     def localise(self, job: RangeJob | StoreJob) -> RangeJob | StoreJob:

@@ -18,6 +18,8 @@ from bkctl.regions.plan import BackupRange
 _PAUSE_SECONDS, _SHORTEST_PAUSE = 2.0, 0.1
 _POLL_SECONDS = 0.2
 LOCKED = "key_is_locked"
+DEFAULT_LOCK_WAIT_SECONDS = 600
+"""How long locked key ranges are retried by default, if the cluster can resolve their locks."""
 
 Again = Callable[[list[BackupRange]], RunResult]
 """A function that backs up ranges from a new store snapshot."""

@@ -101,7 +101,7 @@ class TopologyExecutor(DaskExecutor):
 
 
 def _is_shared(agent: RemoteAgent, folder: Path) -> bool:
-    """Return whether a host sees this machine's directory `folder`, and uses it as the same user."""
+    """Return whether a host sees this machine's directory `folder`, as the same user."""
     probe = folder / f"probe-{uuid4().hex}"
     probe.touch()
     try:

@@ -96,7 +96,7 @@ class _HostKeyCheck(asyncssh.SSHClient):
     def validate_host_public_key(
         self, host: str, addr: str, port: int, key: asyncssh.SSHKey
     ) -> bool:
-        """Record and accept the first key of a new host if the user allowed it; reject any other."""
+        """Record and accept a new host's first key if the user allowed it; reject any other."""
         login = self._client.login
         file, fingerprint = login.known_hosts_file, key.get_fingerprint()
         pattern = host if port == 22 else f"[{host}]:{port}"

@@ -124,8 +124,8 @@ def executor_for(
     """Return a context manager that provides the workers for a backup: `jobs` local processes, or
     Dask workers.
 
-    `choice` holds the stores on other machines, and is None for a local backup. Raise UsageError if Dask is
-    unavailable, or if secrets would be sent to it unencrypted.
+    `choice` holds the stores on other machines, and is None for a local backup. Raise UsageError
+    if Dask is unavailable, or if secrets would be sent to it unencrypted.
     """
     if choice is None:
         from bkctl.backup.dispatch.local_executor import backup_workers

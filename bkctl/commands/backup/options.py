@@ -40,9 +40,8 @@ from bkctl.commands.parsing.sizes_durations import duration
 
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
+    from bkctl.commands.backup.executors import RemoteStoreSet
     from bkctl.store.open_store import SourceOptions
-
-_DEFAULT_LOCK_WAIT_SECONDS = 600
 
 
 class Following(OptionGroup, frozen=True):
@@ -232,7 +231,7 @@ class BackupOptions(OptionGroup, frozen=True):
             store_id=self.store_id,
         )
 
-    def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
+    def request(self, dask: RemoteStoreSet | None, jobs: int) -> BackupRequest:
         """Convert the command-line options into the `BackupRequest` that specifies the backup to
         take.
 
@@ -242,7 +241,7 @@ class BackupOptions(OptionGroup, frozen=True):
 
         With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
         """
-        from bkctl.backup.dispatch.lock_retry import Timeout
+        from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
         from bkctl.backup.dispatch.resolve_locks import OnlineCluster
         from bkctl.backup.model.request import BackupRequest
         from bkctl.backup.model.scope import Scope
@@ -257,7 +256,7 @@ class BackupOptions(OptionGroup, frozen=True):
         cluster = None if pd is None else OnlineCluster(pd, tls)
         resolves_locks = self._resolves_locks(stores, dask)
         if waits is None and cluster is not None and resolves_locks:
-            waits = _DEFAULT_LOCK_WAIT_SECONDS
+            waits = DEFAULT_LOCK_WAIT_SECONDS
         pd_has_other_use = (
             keys.has_name
             or self.regions_from == "pd"
@@ -325,7 +324,7 @@ class BackupOptions(OptionGroup, frozen=True):
             cluster=replace(cluster, settled=settled),
         )
 
-    def _stores(self, dask: DaskChoice | None) -> list[SourceOptions]:
+    def _stores(self, dask: RemoteStoreSet | None) -> list[SourceOptions]:
         stores = self.access.openings(
             required("--db", self.paths or None) if dask is None else dask.paths,
             api_version=self.raw.api_number,
@@ -336,7 +335,7 @@ class BackupOptions(OptionGroup, frozen=True):
             check_region_map(self.regions_from)
         return stores
 
-    def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
+    def _resolves_locks(self, stores: list[SourceOptions], dask: RemoteStoreSet | None) -> bool:
         """Return whether the backup should resolve the locks of unfinished transactions itself.
 
         Unless the user chose explicitly, it does so with --pd, and in a local backup of stopped

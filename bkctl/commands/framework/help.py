@@ -11,17 +11,18 @@ IS_ALL = "bkctl.help_all"
 _MOST_EXAMPLES = 3
 # The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
-    "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name --resume "
-    "--filter --pd --resolve-locks --allow-minority --jobs",
+    "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name "
+    "--resume --filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
     "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-lock --json",
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
-    "export": "--storage --db --topology --to --format --filter --at --file-size --compression --resume "
-    "--dry-run --jobs",
+    "export": "--storage --db --topology --to --format --filter --at --file-size --compression "
+    "--resume --dry-run --jobs",
     "merge": "--storage --name --resume --dry-run --jobs",
-    "ranges": "--topology --db --region-map --start-ts --end-ts --filter --start-key --end-key --csv",
+    "ranges": "--topology --db --region-map --start-ts --end-ts --filter --start-key "
+    "--end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --to --update --pd --as-new --tidb --rename --filter --start-key "
     "--end-key --dry-run",

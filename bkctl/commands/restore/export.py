@@ -316,7 +316,7 @@ def export(
 
 
 def _is_from_stores(ctx: typer.Context) -> bool:
-    """Return True to export from TiKV stores (--db or --topology), or False to export from a backup.
+    """Return True to export from TiKV stores (--db or --topology), or False for a backup.
 
     If both are set, the option on the command line overrides the configured one.
     """

@@ -59,7 +59,7 @@ class Against(Struct, frozen=True):
     allow_minority: bool = False
     safe_point: Callable[[], int | None] = lambda: None
     remote: Executor | None = None
-    """The executor that reads the stores on their own hosts, or None if they are on this machine."""
+    """The executor that reads the stores on their own hosts, or None if they are local."""
 
 
 class Comparable(Struct, frozen=True):
