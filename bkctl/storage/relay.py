@@ -22,7 +22,8 @@ from uuid import uuid4
 
 from msgspec import Struct, structs
 
-from bkctl.errors import StorageError, os_error_reason
+from bkctl.errors import StorageError
+from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import ObjectInfo, RandomReader, Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import RELAY, StorageSpec
@@ -32,9 +33,8 @@ RELAY_VARIABLE = "BKCTL_RELAY"
 
 _LOOPBACK = "127.0.0.1"
 _CHUNK = 1 << 20
-_PLAIN_OPERATIONS = frozenset(
-    {"stat", "list_folders", "read", "write", "create", "exchange", "delete"}
-)
+_READS = frozenset({"stat", "list_folders", "read"})
+_WRITES = frozenset({"write", "create", "exchange", "delete"})
 
 
 class _Offer(Struct, frozen=True):
@@ -68,7 +68,7 @@ class RelayServer:
     def offer(self, spec: StorageSpec, staging: Path | None) -> StorageSpec:
         """Make a local storage available, and return the specification with which workers open it.
 
-        Files are received in the directory `staging`. If it is None, no files can be saved.
+        Files are received in the directory `staging`. If it is None, the storage is read-only.
         """
         self._offers.append(_Offer(LocalStorage(Path(spec.path)), staging))
         return structs.replace(spec, scheme=RELAY, prefix=str(len(self._offers) - 1))
@@ -97,7 +97,7 @@ class RelayServer:
 
 def _perform(offer: _Offer, operation: str, arguments: tuple[Any, ...]) -> Any:
     storage = offer.storage
-    if operation in _PLAIN_OPERATIONS:
+    if operation in _READS:
         return getattr(storage, operation)(*arguments)
     if operation == "list":
         return list(storage.list(*arguments))
@@ -106,6 +106,8 @@ def _perform(offer: _Offer, operation: str, arguments: tuple[Any, ...]) -> Any:
             return reader.size, reader.read_at(*arguments[1:])
     if offer.staging is None:
         raise StorageError(f"{storage.url}: the hosts may only read this storage")
+    if operation in _WRITES:
+        return getattr(storage, operation)(*arguments)
     upload, argument = arguments
     path = offer.staging / f"upload-{int(upload)}"
     if operation == "save":

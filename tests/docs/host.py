@@ -4,6 +4,7 @@ name in the manual          replacement in the tests
 /var/lib/tikv               a small store in which a TiDB has written the table shop.orders
 regions.json                its region map, in the folder that commands run in
 /mnt/tikv1, 2, 3            the stores of an offline cluster of three
+--topology prod             a TiUP cluster with these stores, on one SSH host
 /backups                    a repository with the backup of last night
 /backups, /var, /srv ...    folders below the machine's own
 gcs://bucket/               a bucket of fake-gcs-server
@@ -35,6 +36,7 @@ from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.oracles import ROOT
+from tests.support.ssh_hosts import SshHosts
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import MadeTidb, number, row_key, table_info
 from tests.tidb.stores import opened
@@ -76,7 +78,7 @@ class Host:
 
     def _run(self, text: str) -> str:
         commands = plain_commands(text)
-        if commands:
+        if commands and "--topology" not in text:  # that needs the home directory
             return self._run_here(commands)
         kept = {name: text for name, text in os.environ.items() if not name.startswith("BKCTL_")}
         path = f"{self._root / 'bin'}{os.pathsep}{os.environ['PATH']}"
@@ -106,8 +108,12 @@ class Host:
 
     def _here(self, text: str) -> str:
         """The commands with the places that they have here."""
-        if "/mnt/tikv" in text and not (self._root / "mnt").exists():
+        is_of_cluster = "--topology" in text
+        if ("/mnt/tikv" in text or is_of_cluster) and not (self._root / "mnt").exists():
             _make_dead_cluster(self._root / "mnt")
+        if is_of_cluster and not (self._home / ".tiup").exists():
+            hosts = self._stack.enter_context(SshHosts(self._home))
+            hosts.add(sorted((self._root / "mnt").iterdir()))
         if "local:///backups" in text and not (self._root / "backups").exists():
             _take_backup(self._root)
         text = _PLACES.sub(str(self._root), text)

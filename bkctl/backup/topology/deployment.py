@@ -275,8 +275,8 @@ def _raise_setup_errors(sessions: Sequence[_Session]) -> None:
     hosts_by_problem: dict[str, list[str]] = {}
     for session in sessions:
         if isinstance(session.failure, UsageError):
-            problem = str(session.failure).removeprefix(f"host {session.host}: ")
-            hosts_by_problem.setdefault(problem, []).append(str(session.host))
+            host, _, problem = str(session.failure).removeprefix("host ").partition(": ")
+            hosts_by_problem.setdefault(problem, []).append(host)
     if hosts_by_problem:
         raise UsageError(
             "; ".join(

@@ -14,8 +14,9 @@ from msgspec import Struct
 from bkctl.backup.topology.login import Login
 from bkctl.backup.topology.topology_file import Host
 from bkctl.codec.saved_text import decode_text
-from bkctl.errors import BkctlError, UsageError, os_error_reason
+from bkctl.errors import BkctlError, UsageError
 from bkctl.process.files.small import read_small
+from bkctl.process.shortage import os_error_reason
 
 _SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
 _MAX_FILE_BYTES = 16 << 20
@@ -51,7 +52,7 @@ class SshClient(Struct, frozen=True):
         or if it refuses the login.
         """
         host_keys = _HostKeyCheck(self, host)
-        identity: dict[str, Any] = {"client_keys": self.keys, "agent_path": None}
+        identity: dict[str, Any] = {"client_keys": list(self.keys), "agent_path": None}
         try:
             return await asyncssh.connect(
                 host.name,
@@ -67,7 +68,7 @@ class SshClient(Struct, frozen=True):
                 **(identity if self.keys else {}),
             )
         except asyncssh.HostKeyNotVerifiable:
-            raise UsageError(f"host {host}: {host_keys.refusal}") from None
+            raise UsageError(f"host {host}{host_keys.shown_key}: {host_keys.refusal}") from None
         except asyncssh.PermissionDenied:
             key = self.login.key or "your default SSH keys"
             raise UsageError(
@@ -80,7 +81,7 @@ class SshClient(Struct, frozen=True):
         except (TimeoutError, asyncio.TimeoutError):
             raise HostDownError(f"SSH does not answer within {_CONNECT_SECONDS} s") from None
         except OSError as e:
-            reason = os.strerror(e.errno) if (e.errno or 0) > 0 else os_error_reason(e)
+            reason = os.strerror(e.errno) if e.errno and e.errno > 0 else os_error_reason(e)
             raise HostDownError(f"SSH cannot connect: {reason}") from None
         except asyncssh.Error as e:
             raise HostDownError(f"the SSH connection failed: {e.reason}") from None
@@ -91,6 +92,7 @@ class _HostKeyCheck(asyncssh.SSHClient):
 
     def __init__(self, client: SshClient, host: Host) -> None:
         self._client, self._host = client, host
+        self.shown_key = ""
         self.refusal = "its SSH host key is revoked, or its host certificate is not trusted"
 
     def validate_host_public_key(
@@ -98,18 +100,18 @@ class _HostKeyCheck(asyncssh.SSHClient):
     ) -> bool:
         """Record and accept a new host's first key if the user allowed it; reject any other."""
         login = self._client.login
-        file, fingerprint = login.known_hosts_file, key.get_fingerprint()
+        file, self.shown_key = login.known_hosts_file, f" ({key.get_fingerprint()})"
         pattern = host if port == 22 else f"[{host}]:{port}"
         if any(self._client.known_hosts.match(host, addr, None if port == 22 else port)):
             remove = shlex.join(["ssh-keygen", "-f", str(file), "-R", pattern])
             self.refusal = (
-                f"its SSH host key ({fingerprint}) differs from the one in {file}. If the host "
+                f"its SSH host key differs from the one in {file}. If the host "
                 f"was reinstalled, remove the old key with: {remove}"
             )
             return False
         if not login.accepts_new_hosts:
             self.refusal = (
-                f"its SSH host key ({fingerprint}) is not in {file}. Check the fingerprint, and "
+                f"its SSH host key is not in {file}. Check the fingerprint, and "
                 "run the command once with --ssh-accept-new to record the key"
             )
             return False

@@ -22,8 +22,9 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.codec.saved_text import decode_text
-from bkctl.errors import UsageError, missing_library, os_error_reason
+from bkctl.errors import UsageError, missing_library
 from bkctl.process.files.small import read_small
+from bkctl.process.shortage import os_error_reason
 
 _MAX_BYTES = 4 << 20
 _MAX_DEPTH = 32

@@ -1,0 +1,165 @@
+"""Test the commands with --topology against real stores on simulated SSH hosts."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from bkctl.backup.topology import executor
+from tests.backup.dask.machines import await_that
+from tests.backup.dask.stores import figures, window_options
+from tests.support.console import bkctl
+from tests.support.real_stores import truth, unpack
+from tests.support.ssh_hosts import SshHosts
+from tests.tidb.made import MadeTidb
+from tests.tidb.stores import START_TS, opened
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with SshHosts(tmp_path / "home") as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory):
+    return unpack("dead3", tmp_path_factory.mktemp("it's $(true) `here`"))
+
+
+def run(hosts, *arguments, accepts_new=True):
+    trust = ["--ssh-accept-new"] if accepts_new else []
+    environment = {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
+    return bkctl(*arguments, "--topology", "prod", *trust, env=environment)
+
+
+def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp_path, monkeypatch):
+    monkeypatch.setattr(executor, "_is_shared", lambda agent, folder: False)
+    hosts.add([*stores[:2], tmp_path / "missing"])
+    down_port = hosts.add(stores[2:])
+    hosts.stop(1)
+    window, storage = truth("dead3")["windows"][0], ["--storage", tmp_path / "backups"]
+    done = run(hosts, "backup", *storage, *window_options(window), "--json")
+    assert done.code == 0, done.stderr
+    assert figures(done.document) == figures(window)
+    assert f"host 127.0.0.1:{down_port} is down" in done.stderr
+    assert "TiKV 127.0.0.1:20162: " in done.stderr
+    assert not any(str(stores[0].parent) in command for command in hosts.commands)
+    assert [process.returncode for process in hosts.processes] == [0]
+
+    compared = run(hosts, "verify", *storage, "--level", "deep", "--json", "--against")
+    assert compared.code == 0, compared.stderr
+    assert compared.document["differences"]["total"] == 0
+
+
+def test_tables_are_selected_and_exported_on_the_hosts(hosts, tmp_path, monkeypatch):
+    monkeypatch.setattr(executor, "_is_shared", lambda agent, folder: False)
+    store, _ = opened(tmp_path / "store")
+    with store, store.batched():
+        store.set_regions([(2, b"", b"", 3)])
+        tidb = MadeTidb(store, START_TS)
+        tidb.create_database("shop")
+        for name in ("orders", "other"):
+            table_id = tidb.create_table("shop", name)["id"]
+            for handle in range(5):
+                tidb.insert(table_id, handle, name.encode())
+    hosts.add([tmp_path / "store"])
+    done = run(hosts, "export", "--to", tmp_path / "out", "--filter", "shop.orders")
+    assert done.code == 0, done.stderr
+    (rows,) = (tmp_path / "out").glob("*.csv")
+    assert rows.read_text().count("orders") == 5
+
+
+def test_host_keys_are_checked_before_anything_runs(hosts, tmp_path):
+    port = hosts.add([tmp_path])
+    refused = run(hosts, "ranges", accepts_new=False)
+    assert refused.code == 2
+    assert "--ssh-accept-new" in refused.stderr
+
+    other = hosts.add([tmp_path / "other"])
+    assert run(hosts, "ranges", "--remote-bkctl", "/nonexistent").code == 2
+    known = hosts.home / ".ssh" / "known_hosts"
+    text = known.read_text().replace(f":{port} ", ":x ").replace(f":{other} ", f":{port} ")
+    known.write_text(text.replace(":x ", f":{other} "))
+    hosts.commands.clear()
+    changed = run(hosts, "ranges")
+    assert changed.code == 2
+    assert "differs from the one in" in changed.stderr
+    assert not hosts.commands
+
+
+def test_hosts_without_this_version_are_all_named(hosts, tmp_path):
+    ports = [hosts.add([tmp_path / name]) for name in "ab"]
+    hosts.program.write_text("#!/bin/sh\necho bkctl 0.1.0\n")
+    done = run(hosts, "backup", "--storage", tmp_path / "to", "--remote-bkctl", "bkctl")
+    assert done.code == 2
+    assert all(f"127.0.0.1:{port}" in done.stderr for port in ports)
+    assert "it has bkctl 0.1.0" in done.stderr
+    assert "pip install" in done.stderr
+    assert not (tmp_path / "to").exists()
+
+
+def test_a_refused_login_names_the_user(hosts, tmp_path):
+    hosts.add([tmp_path])
+    (hosts.cluster_dir / "ssh" / "id_rsa").unlink()
+    done = run(hosts, "ranges")
+    assert done.code == 2
+    assert "refused the login of user tidb" in done.stderr
+
+
+def test_a_host_that_forbids_tunnels_is_named(hosts, tmp_path):
+    hosts.add([tmp_path], allows_forwarding=False)
+    done = run(hosts, "ranges")
+    assert done.code == 2
+    assert "AllowTcpForwarding" in done.stderr
+
+
+def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, stores, tmp_path):
+    hosts.add(stores[:2])
+    command = [sys.executable, "-m", "bkctl", "backup", "--topology", str(hosts.cluster_dir)]
+    command += ["--ssh-accept-new", "--ssh-known-hosts", str(tmp_path / "known")]
+    command += ["--storage", str(tmp_path / "to"), "--rate-limit", "64KiB"]
+    command += map(str, window_options(truth("dead3")["windows"][0]))
+    environment = {**os.environ, "HOME": str(hosts.home)}
+    with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as coordinator:
+        try:
+            await_that(lambda: any((tmp_path / "to").rglob("*.sst*")), coordinator)
+            worker = psutil.Process(hosts.processes[0].pid)
+            on_host = [worker, *worker.children(recursive=True)]
+            (address,) = (
+                connection.laddr
+                for process in on_host
+                for connection in process.net_connections()
+                if connection.status == psutil.CONN_LISTEN
+            )
+            assert address.ip == "127.0.0.1"
+            assert not answers_without_credentials(address)
+        finally:
+            coordinator.kill()
+    await_that(lambda: not any(map(is_running, on_host)))
+    assert not list((tmp_path / "to").rglob("backupmeta"))
+
+
+def answers_without_credentials(address):
+
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        with context.wrap_socket(socket.create_connection(tuple(address), 30)) as connection:
+            return bool(connection.recv(1))
+    except (ssl.SSLError, ConnectionError):
+        return False
+
+
+def is_running(process):
+    try:
+        return process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False

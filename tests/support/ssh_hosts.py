@@ -1,0 +1,132 @@
+"""Simulate the hosts of a TiUP cluster: SSH servers on loopback that run commands here."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+
+import asyncssh
+import yaml
+
+from tests.support.oracles import ROOT
+
+USER = "tidb"
+
+
+class _Server(asyncssh.SSHServer):
+    def __init__(self, allows_forwarding):
+        self._allows_forwarding = allows_forwarding
+
+    def connection_requested(self, dest_host, dest_port, orig_host, orig_port):
+        return self._allows_forwarding and dest_host == "127.0.0.1"
+
+    def server_requested(self, listen_host, listen_port):
+        return self._allows_forwarding and listen_host == "127.0.0.1"
+
+
+class SshHosts:
+    """A context manager that keeps TiUP's files for the cluster `prod` under `home`.
+
+    Commands find bkctl at `program`. `commands` and `processes` record what the hosts have run.
+    """
+
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        self.cluster_dir = home / ".tiup" / "storage" / "cluster" / "clusters" / "prod"
+        self.program = home / "host-bin" / "bkctl"
+        self.commands, self.processes = [], []
+        self._servers, self._instances = [], []
+        self._key = asyncssh.generate_private_key("ssh-ed25519")
+        (self.cluster_dir / "ssh").mkdir(parents=True)
+        self._key.write_private_key(self.cluster_dir / "ssh" / "id_rsa")
+        self.program.parent.mkdir()
+        self.program.write_text(
+            f'#!/bin/sh\necho banner >&2\nexec {sys.executable} -m bkctl "$@"\n'
+        )
+        self.program.chmod(0o755)
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+
+    def __enter__(self):
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error):
+        for index in range(len(self._servers)):
+            self.stop(index)
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+
+    def add(self, stores: Sequence[Path], *, allows_forwarding: bool = True) -> int:
+        """Start a host with these stores, add it to meta.yaml, and return its SSH port."""
+
+        async def listen():
+            trusted = asyncssh.import_authorized_keys(self._key.export_public_key().decode())
+            return await asyncssh.listen(
+                "127.0.0.1",
+                0,
+                server_factory=lambda: _Server(allows_forwarding),
+                server_host_keys=[asyncssh.generate_private_key("ssh-ed25519")],
+                authorized_client_keys=trusted,
+                process_factory=self._run,
+                encoding=None,
+                gss_host=None,
+            )
+
+        server = asyncio.run_coroutine_threadsafe(listen(), self._loop).result()
+        self._servers.append(server)
+        for store in stores:
+            port = 20160 + len(self._instances)
+            self._instances.append(
+                {
+                    "host": "127.0.0.1",
+                    "ssh_port": server.get_port(),
+                    "port": port,
+                    "data_dir": str(store),
+                }
+            )
+        meta = {"user": USER, "topology": {"tikv_servers": self._instances}}
+        (self.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
+        return server.get_port()
+
+    def stop(self, index: int) -> None:
+        """Make a host refuse new connections."""
+
+        async def close():
+            self._servers[index].close()
+
+        asyncio.run_coroutine_threadsafe(close(), self._loop).result()
+
+    async def _run(self, session):
+        self.commands.append(session.command)
+        environment = {
+            **{name: text for name, text in os.environ.items() if not name.startswith("BKCTL_")},
+            "PATH": f"{self.program.parent}{os.pathsep}/usr/bin:/bin",
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(self.home),
+        }
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_shell(
+            session.command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment
+        )
+        self.processes.append(process)
+        session.stdout.write(b"Welcome to this host")
+
+        async def copy(source, target):
+            with contextlib.suppress(OSError, asyncssh.Error):
+                while data := await source.read(1 << 16):
+                    target.write(data)
+            if target is process.stdin:
+                target.close()
+
+        feeding = asyncio.ensure_future(copy(session.stdin, process.stdin))
+        await asyncio.gather(
+            copy(process.stdout, session.stdout), copy(process.stderr, session.stderr)
+        )
+        session.exit(max(0, await process.wait()))
+        feeding.cancel()
