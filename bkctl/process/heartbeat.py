@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -31,17 +31,24 @@ _T = TypeVar("_T")
 
 
 _current: Heartbeats | None = None
+_cancel_flag: Any = None
 
 
-def adopt(heartbeats: Heartbeats) -> None:
+def adopt(heartbeats: Heartbeats, cancel_flag: Any = None) -> None:
     """Set up this worker process to send heartbeats, which show its parent that it is not stuck.
 
     `heartbeats` is the shared memory that the parent watches. Call this from the worker's main
-    thread. Only that thread can then send heartbeats.
+    thread. Only that thread can then send heartbeats. `cancel_flag` is the shared value that the
+    parent sets to cancel the work.
     """
-    global _current
+    global _current, _cancel_flag
     heartbeats.own()
-    _current = heartbeats
+    _current, _cancel_flag = heartbeats, cancel_flag
+
+
+def is_cancelled() -> bool:
+    """Return whether the parent has cancelled this worker's work; false outside a worker."""
+    return _cancel_flag is not None and bool(_cancel_flag.value)
 
 
 def beat() -> None:

@@ -8,6 +8,7 @@ The subprocess handles one request at a time, and blocks until its answers are r
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 from collections.abc import Callable, Iterable, Iterator
 from multiprocessing.connection import Connection
@@ -16,8 +17,9 @@ from signal import SIGTERM
 from typing import Any
 
 from bkctl.errors import BkctlError, CancelledError, WorkerDiedError
-from bkctl.process import processes
+from bkctl.process import heartbeat, processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
+from bkctl.process.shared import Heartbeats, shared
 from bkctl.process.shortage import describe_failure, shortage_from_error
 
 Handler = Callable[[Any], Iterable[Any]]
@@ -58,6 +60,7 @@ class Helper:
         """
         self._make, self._name = make, name
         self._is_cancelled = is_cancelled
+        self._heartbeats, self._cancel_flag = Heartbeats(), shared(ctypes.c_bool)
         self._process: Any = None
         self._connection: Connection | None = None
 
@@ -68,7 +71,9 @@ class Helper:
         self._connection, child_end = multiprocessing.Pipe()
         try:
             self._process = processes.start_shielded(
-                _serve, (child_end, self._make), f"bkctl-{self._name}"
+                _serve,
+                (child_end, self._make, self._heartbeats, self._cancel_flag),
+                f"bkctl-{self._name}",
             )
         finally:
             child_end.close()
@@ -113,11 +118,14 @@ class Helper:
         """
         activity = Activity(self._process.pid)
         quiet = cancelled_seconds = 0.0
-        while not connection.poll(_POLL_SECONDS):
+        beats = self._heartbeats.beats
+        while not self._poll(connection):
             cancelled_seconds += _POLL_SECONDS if self._is_cancelled() else 0
             if cancelled_seconds >= STOPPING_SECONDS:
                 raise CancelledError(0)
-            quiet = 0.0 if activity.goes_on() else quiet + _POLL_SECONDS
+            # A subprocess that waits for a rate limit uses no CPU time, but sends heartbeats.
+            before, beats = beats, self._heartbeats.beats
+            quiet = 0.0 if activity.goes_on() or beats != before else quiet + _POLL_SECONDS
             if quiet >= SILENT_SECONDS:
                 how = (
                     f"the subprocess did nothing for {quiet:.0f} s and was killed; check that "
@@ -125,6 +133,11 @@ class Helper:
                 )
                 raise HelperDiedError(how, is_crash=False)
         return connection.recv()
+
+    def _poll(self, connection: Connection) -> bool:
+        """Pass a cancellation on to the subprocess, and return whether a message arrives soon."""
+        self._cancel_flag.value = self._is_cancelled()
+        return connection.poll(_POLL_SECONDS)
 
     def close(self, *, wait: bool = True) -> None:
         """Kill the subprocess if it is running. A later request starts a new one.
@@ -182,8 +195,11 @@ def _failing_handler(error: BkctlError) -> Handler:
     return refuse
 
 
-def _serve(connection: Connection, make: Callable[[], Handler]) -> None:
+def _serve(
+    connection: Connection, make: Callable[[], Handler], heartbeats: Heartbeats, cancel_flag: Any
+) -> None:
     processes.begin()
+    heartbeat.adopt(heartbeats, cancel_flag)
     try:
         handler = make()
     except Exception as e:

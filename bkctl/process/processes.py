@@ -22,6 +22,7 @@ from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
+from bkctl.process import priority
 from bkctl.process.shortage import (
     NoThreadError,
     can_start_threads,
@@ -114,6 +115,7 @@ def begin() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SHIELDED)
     _silence_libraries()
+    priority.allow_lowering()
     if is_memory_limited():
         _abort_with_threads()
     threading.excepthook = _end_with_thread

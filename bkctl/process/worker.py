@@ -174,7 +174,7 @@ def _worker_main(
 ) -> None:
     processes.begin()
     keep_memory()
-    heartbeat.adopt(heartbeats)
+    heartbeat.adopt(heartbeats, cancel_flag)
 
     def emit(event: Any) -> None:
         heartbeat.beat()

@@ -17,6 +17,7 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import StoreLayout, locate
+from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, StoreIdent, parse_store_ident
 from bkctl.store.datadir.tikv_config import read_tikv_config
@@ -104,6 +105,8 @@ class SourceOptions(Struct, frozen=True):
       keys.
     - `store_id`: the store's ID, for use if its identity record is lost.
     - `warn`: a function that is called if the key file has unsafe permissions.
+    - `read_limit`: the bytes per second that may be read from the store's files, or None.
+    - `priority`: the CPU and I/O priority of the processes that read the store.
     """
 
     path: Path
@@ -117,6 +120,8 @@ class SourceOptions(Struct, frozen=True):
     salvages: bool = False
     store_id: int | None = None
     warn: Callable[[str], None] = _ignore_warning
+    read_limit: int | None = None
+    priority: Priority = Priority.AUTO
 
 
 class Source:
@@ -182,6 +187,7 @@ class Source:
     def _identify(self) -> None:
         """Read the store's identity and column families; the logs must have been replayed."""
         self._replayer.close()
+        self._view.charge_logs()
         with self._locating_crash():
             facts = self._inspector.open(self._view.db_dir, self.path)
         self.families, self.last_sequence = facts.families, facts.last_sequence
@@ -245,6 +251,10 @@ class Source:
     def written_at(self) -> float:
         """The time of the last write to the store's files in Unix seconds, or 0 if unknown."""
         return last_write(self.path)
+
+    def held_back_bytes(self) -> int:
+        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
+        return self._view.held_back_bytes()
 
     def moves_since(self, earlier: Lineage) -> list[Span] | None:
         return self.lineage.moves_since(earlier, self._view.edits)
@@ -323,12 +333,20 @@ class Source:
 def _pinned(
     layout: StoreLayout, options: SourceOptions, is_cancelled: Callable[[], bool]
 ) -> StoreSnapshot:
-    how = {"point_in_time": options.point_in_time, "salvages": options.salvages}
-    if layout.at_rest is None:
-        return StoreSnapshot(layout, options.work_dir, **how)
-    from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
+    kind = StoreSnapshot
+    if layout.at_rest is not None:
+        from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 
-    return EncryptedSnapshot(layout, options.work_dir, is_cancelled, **how)
+        kind = EncryptedSnapshot
+    return kind(
+        layout,
+        options.work_dir,
+        is_cancelled,
+        point_in_time=options.point_in_time,
+        salvages=options.salvages,
+        read_limit=options.read_limit,
+        priority=options.priority,
+    )
 
 
 def _close_dictionaries(layout: StoreLayout) -> None:

@@ -17,8 +17,8 @@ from msgspec import structs
 
 from bkctl.codec.size import parse_size
 from bkctl.errors import StorageError, UsageError
+from bkctl.process.rate_limit import BURST_SECONDS
 from bkctl.storage.limit import (
-    BURST_SECONDS,
     RateLimit,
     ThrottledBody,
     TokenBucket,

@@ -24,6 +24,7 @@ from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.db.rocksdb_options import rocksdb_options
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
@@ -49,11 +50,12 @@ class RocksKv:
         RocksDB finds corruption, and StorageError if disk space runs out.
         """
         self._db_dir, self._source = db_dir, source
+        is_direct = begin_reading(db_dir).policy.is_direct
         mark_blob_indexes(db_dir, source)
         try:
             self.families = tuple(Rdict.list_cf(str(db_dir)))
-            families = {name: _options() for name in self.families}
-            self._db = Rdict(str(db_dir), _options(), column_families=families)
+            families = {name: _options(is_direct=is_direct) for name in self.families}
+            self._db = Rdict(str(db_dir), _options(is_direct=is_direct), column_families=families)
             self._handles = {
                 name: self._db.get_column_family_handle(name) for name in self.families
             }
@@ -182,8 +184,8 @@ class RocksKv:
         return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
 
 
-def _options() -> Options:
-    options = rocksdb_options()
+def _options(*, is_direct: bool = False) -> Options:
+    options = rocksdb_options(is_direct=is_direct)
     options.set_disable_auto_compactions(True)
     options.set_write_buffer_size(_WRITE_BUFFER)
     # The WAL files were already validated and truncated at their logical end.

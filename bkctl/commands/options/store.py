@@ -12,7 +12,9 @@ import typer
 
 from bkctl.commands.framework.declare import WorkDir, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
+from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
+from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui.terminal import log
 
@@ -98,6 +100,27 @@ class SourceAccess(OptionGroup, frozen=True):
             ),
         ),
     ] = None
+    read_limit: Annotated[
+        str | None,
+        option(
+            "--read-limit",
+            metavar="SIZE",
+            help=(
+                "Maximum bytes per second to read from each store's SST, blob and WAL files, such "
+                "as 50MiB. Default: no limit."
+            ),
+        ),
+    ] = None
+    priority: Annotated[
+        Priority,
+        option(
+            "--priority",
+            help=(
+                "CPU and I/O priority of the processes that read a store. With auto, it is low if "
+                "TiKV is running on the store, and normal otherwise."
+            ),
+        ),
+    ] = Priority.AUTO
 
     def openings(
         self,
@@ -118,6 +141,7 @@ class SourceAccess(OptionGroup, frozen=True):
         """
         from bkctl.store.open_store import SourceOptions
 
+        read_limit = rate("--read-limit", self.read_limit)
         paths = [path for each in stores or () for path in _matches(name, each)]
         paths = [store for path in paths for store in _stores_at(name, path)]
         for option_name, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir)):
@@ -139,6 +163,8 @@ class SourceAccess(OptionGroup, frozen=True):
                 salvages=salvages,
                 store_id=store_id,
                 warn=lambda message: log.warning("key_file", message),
+                read_limit=read_limit,
+                priority=self.priority,
             )
             for path in paths
         ]

@@ -18,6 +18,7 @@
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `report_throughput`,
+     "held_back_bytes",
      "backupmeta_sha256"}
 
 Keys are raw user keys in upper-case hexadecimal, timestamps are TSOs, sizes are bytes, and
@@ -40,6 +41,8 @@ optional:
     lineages, contents the state from which the next backup detects changes in the stores
     parts              for per-store backups: each store's snapshot time, ranges and files
     pace               the throughput of the final run, excluding runs that it resumed
+    held_back_bytes    the size of the files that TiKV had deleted by the end of the run, but that
+                       the store snapshots kept open; the total of all stores, omitted if 0
     backupmeta_sha256  64 hex digits, set on finalizing; the only checksum of backupmeta
 """
 
@@ -196,6 +199,7 @@ class Report(Struct, frozen=True):
     lost: tuple[UncoveredKeys, ...] = ()
     pace: Pace | None = None
     sequences: tuple[StoreSequence, ...] = ()
+    held_back_bytes: Count = 0
 
     @property
     def store_sequences(self) -> tuple[StoreSequence, ...]:
@@ -265,6 +269,8 @@ class Report(Struct, frozen=True):
             ]
         if self.pace is not None:
             document["pace"] = self.pace.to_json_dict()
+        if self.held_back_bytes:
+            document["held_back_bytes"] = self.held_back_bytes
         if self.backupmeta_sha256:
             document["backupmeta_sha256"] = self.backupmeta_sha256.hex()
         return document

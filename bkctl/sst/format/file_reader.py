@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.process.shortage import os_error_reason
+
+Pread = Callable[[int, int, int], bytes]
+"""A function that reads like `os.pread`."""
 
 
 class SstSource(Protocol):
@@ -26,9 +30,9 @@ class SstSource(Protocol):
 class FileReader:
     """Reads a local file at any offset until `close`; also a context manager."""
 
-    def __init__(self, path: Path | str) -> None:
-        """Open `path`; raise StorageError on failure."""
-        self._path = path
+    def __init__(self, path: Path | str, pread: Pread = os.pread) -> None:
+        """Open `path` to read it with `pread`; raise StorageError on failure."""
+        self._path, self._pread = path, pread
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as e:
@@ -44,9 +48,9 @@ class FileReader:
     def read_at(self, offset: int, length: int) -> bytes:
         """Return the `length` bytes at `offset`, fewer at the file's end, or raise StorageError."""
         try:
-            data = os.pread(self._fd, length, offset)
+            data = self._pread(self._fd, length, offset)
             while data and len(data) < length:
-                more = os.pread(self._fd, length - len(data), offset + len(data))
+                more = self._pread(self._fd, length - len(data), offset + len(data))
                 if not more:
                     break
                 data += more

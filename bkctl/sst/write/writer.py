@@ -21,6 +21,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE
+from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.process.threads import Threads
 from bkctl.sst.write.table_builder import Piece, TableBuilder
@@ -171,6 +172,7 @@ class SstWriter:
         try:
             if sync:
                 os.fsync(self._file.fileno())
+                drop_synced(self._file.fileno())
             self._file.close()
         except OSError as e:
             raise self._error(e) from None

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular, read_small
 from bkctl.process.shortage import unreadable
+from bkctl.sst.format.file_reader import Pread
 from bkctl.store.format.manifest import MAX_BYTES
 
 if TYPE_CHECKING:
@@ -146,14 +147,16 @@ def is_open(db_dir: Path) -> bool:
     return bool(struct.unpack("hhqqi4x", answer)[0] != fcntl.F_UNLCK)
 
 
-def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
+def read_file_chunks(
+    descriptor: int, size: int, key: FileKey | None = None, pread: Pread = os.pread
+) -> Iterator[bytes]:
     """Yield the first `size` bytes of an open file in chunks.
 
     If `key` is given, an encrypted file is decrypted with it, and a plaintext file is encrypted.
     """
     context = None if key is None else key.cipher.at(key.iv, 0)
     offset = 0
-    while offset < size and (piece := os.pread(descriptor, min(_PIECE, size - offset), offset)):
+    while offset < size and (piece := pread(descriptor, min(_PIECE, size - offset), offset)):
         offset += len(piece)
         yield piece if context is None else context.update(piece)
 
@@ -176,7 +179,7 @@ def allow_descriptors(count: int, source: Path, kind_of_files: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard_limit))
 
 
-def copy_prefix(descriptor: int, target: Path, size: int) -> None:
-    """Copy the first `size` bytes of an open file to a new one."""
+def copy_prefix(descriptor: int, target: Path, size: int, pread: Pread = os.pread) -> None:
+    """Copy the first `size` bytes of an open file to a new one, reading with `pread`."""
     with target.open("xb") as out:
-        out.writelines(read_file_chunks(descriptor, size))
+        out.writelines(read_file_chunks(descriptor, size, pread=pread))

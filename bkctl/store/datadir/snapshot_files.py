@@ -14,11 +14,13 @@ disappears with that process.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.sst.format.file_reader import FileReader
+from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
@@ -34,13 +36,19 @@ def own_manifest(db_dir: Path) -> Path:
     return db_dir / (db_dir / "CURRENT").read_text().strip()
 
 
-def open_plain(path: Path, key: FileKey | None) -> FileReader:
-    """Open a file for reading, decrypting with `key` if given; raise StorageError on failure."""
+def open_plain(path: Path, key: FileKey | None = None) -> FileReader:
+    """Open a file for reading, decrypting with `key` if given; raise StorageError on failure.
+
+    A snapshot's SST and blob files are read as its `ReadPolicy` requires. Its other files are
+    copies, which were counted when they were made.
+    """
+    reads = begin_reading(path.parent) if path.suffix in (".sst", ".blob") else UNRESTRICTED
+    pread = os.pread if reads is UNRESTRICTED else reads.pread
     if key is None:
-        return FileReader(path)
+        return FileReader(path, pread)
     from bkctl.store.encryption.decrypted import DecryptedFile
 
-    return DecryptedFile(path, key)
+    return DecryptedFile(path, key, pread)
 
 
 def is_encrypted_snapshot(db_dir: Path) -> bool:

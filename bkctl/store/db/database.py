@@ -10,8 +10,10 @@ from rocksdict import AccessType, Rdict, ReadOptions
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.shortage import shortage_in_message
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
+from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
+from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.db.rocksdb_options import rocksdb_options
-from bkctl.store.scan.rocksdb_scan import RecordScan, Scan
+from bkctl.store.scan.rocksdb_scan import LimitedScan, RecordScan, Scan
 from bkctl.store.titan.manifest import FOLDER
 
 if TYPE_CHECKING:
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
     from bkctl.store.titan.blobs import Blobs
 
 READAHEAD = 4 << 20
+# Each seek reads this much from every level, which must not use up a read limit.
+_LIMITED_READAHEAD = 256 << 10
 _IN_MEMORY = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 
 
@@ -33,6 +37,7 @@ class Database:
     """
 
     _readahead = READAHEAD
+    _reads = UNRESTRICTED
     hidden: HiddenKeys | None = None
     """Keys that are excluded from all scans started after this is set."""
     reused_codec = ""
@@ -46,12 +51,16 @@ class Database:
         finds corruption.
         """
         self._db_dir, self._source = db_dir, source
+        self._reads = begin_reading(db_dir)
+        is_direct = self._reads.policy.is_direct
         try:
             self.families = tuple(Rdict.list_cf(str(db_dir)))
             self._db = Rdict(
                 str(db_dir),
-                rocksdb_options(levels),
-                column_families={name: rocksdb_options(levels) for name in self.families},
+                rocksdb_options(levels, is_direct=is_direct),
+                column_families={
+                    name: rocksdb_options(levels, is_direct=is_direct) for name in self.families
+                },
                 access_type=AccessType.read_only(False),
             )
         except Exception as e:  # rocksdict raises nothing narrower
@@ -81,10 +90,11 @@ class Database:
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the value of `key` in a column family, or None if the key does not exist."""
-        try:
-            value = self._family(family).get(key)
-        except Exception as e:  # rocksdict raises nothing narrower
-            raise self.error(e) from None
+        with self._reads.metered():
+            try:
+                value = self._family(family).get(key)
+            except Exception as e:  # rocksdict raises nothing narrower
+                raise self.error(e) from None
         return value if isinstance(value, bytes) else None
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
@@ -148,7 +158,7 @@ class Database:
         from bkctl.store.titan.blobs import Blobs
 
         if self._blobs is None:
-            self._blobs = Blobs(self._db_dir / FOLDER, self._source / FOLDER)
+            self._blobs = Blobs(self._db_dir / FOLDER, self._source / FOLDER, open_plain)
         return self._blobs
 
     def tables(self, family: str) -> Tables:
@@ -201,7 +211,10 @@ class Database:
 
     def _rocksdb_scan(self, family: str, lower: bytes, upper: bytes, readahead: int | None) -> Scan:
         readahead = self._readahead if readahead is None else readahead
-        return Scan(self._family(family), lower, upper, readahead, self.error)
+        if self._reads.policy.bytes_per_second is None:
+            return Scan(self._family(family), lower, upper, readahead, self.error)
+        readahead = min(readahead, _LIMITED_READAHEAD)
+        return LimitedScan(self._family(family), lower, upper, readahead, self.error, self._reads)
 
     def _family(self, name: str) -> Rdict:
         if name not in self._handles:

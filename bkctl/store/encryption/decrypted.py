@@ -6,13 +6,14 @@ The file is XORed with a counter-mode key stream that starts at the file's IV
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.codec.cipher import IV_SIZE, Cipher
 from bkctl.errors import CorruptionError
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.file_reader import FileReader, Pread
 
 
 class FileKey(Struct, frozen=True):
@@ -36,9 +37,9 @@ class FileKey(Struct, frozen=True):
 class DecryptedFile(FileReader):
     """A FileReader that decrypts an encrypted file as it reads."""
 
-    def __init__(self, path: Path, key: FileKey) -> None:
-        """Open `path`; raise StorageError on failure."""
-        super().__init__(path)
+    def __init__(self, path: Path, key: FileKey, pread: Pread = os.pread) -> None:
+        """Open `path` to read it with `pread`; raise StorageError on failure."""
+        super().__init__(path, pread)
         self._key = key
 
     def read_at(self, offset: int, length: int) -> bytes:

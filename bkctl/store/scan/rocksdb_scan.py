@@ -16,6 +16,7 @@ from rocksdict import Rdict, ReadOptions
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
+from bkctl.store.datadir.read_policy import StoreReads
 
 # A value can be 8 MiB, so take only a few at a time to bound memory.
 _STEP = 16
@@ -146,3 +147,28 @@ class Scan:
                 )
         except Exception as e:  # rocksdict raises nothing narrower
             raise self._error(e) from None
+
+
+class LimitedScan(Scan):
+    """A scan that counts what RocksDB reads against the store's read limit."""
+
+    def __init__(
+        self,
+        family: Rdict,
+        lower: bytes,
+        upper: bytes,
+        readahead: int,
+        error: ErrorConverter,
+        reads: StoreReads,
+    ) -> None:
+        self._reads = reads
+        super().__init__(family, lower, upper, readahead, error)
+
+    def take(self, count: int) -> list[tuple[bytes, bytes]]:
+        with self._reads.metered() as records:
+            records += super().take(count)
+        return records
+
+    def _open(self, key: bytes) -> Iterator[tuple[bytes, bytes]]:
+        with self._reads.metered():
+            return super()._open(key)

@@ -17,6 +17,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
@@ -59,7 +60,7 @@ def _make_readable(snapshot: StoreSnapshot, name: str) -> None:
 
     The records in those pages are detected later, when their checksums do not match.
     """
-    with FileReader(snapshot.db_dir / name) as reader:
+    with open_plain(snapshot.db_dir / name) as reader:
         if all(_readable(reader, at, _PIECE) for at in range(0, reader.size, _PIECE)):
             return
         pages = [(at, min(_PAGE, reader.size - at)) for at in range(0, reader.size, _PAGE)]

@@ -28,6 +28,7 @@ from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.memfd import MemoryFile, remove_memory_leftovers
 from bkctl.store.datadir.open_and_link import read_file_chunks
+from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.encryption.snapshot_keys import encode_keys
@@ -57,6 +58,8 @@ class EncryptedSnapshot(StoreSnapshot):
         *,
         point_in_time: bool = False,
         salvages: bool = False,
+        read_limit: int | None = None,
+        priority: Priority = Priority.AUTO,
     ) -> None:
         """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
 
@@ -70,7 +73,15 @@ class EncryptedSnapshot(StoreSnapshot):
         self._in_memory: dict[Path, MemoryFile] = {}
         self._own_cipher = random_cipher()
         remove_memory_leftovers(work_dir)
-        super().__init__(layout, work_dir, point_in_time=point_in_time, salvages=salvages)
+        super().__init__(
+            layout,
+            work_dir,
+            is_cancelled,
+            point_in_time=point_in_time,
+            salvages=salvages,
+            read_limit=read_limit,
+            priority=priority,
+        )
 
     def close(self) -> None:
         super().close()

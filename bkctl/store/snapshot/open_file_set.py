@@ -141,6 +141,11 @@ class HeldFiles:
         """Return `length` raw, undecrypted bytes at `offset` of an open file."""
         return os.pread(self._descriptors[name], length, offset)
 
+    def deleted_bytes(self) -> int:
+        """Return the size of the open files that have been deleted from the store."""
+        found = map(os.fstat, self._descriptors.values())
+        return sum(status.st_size for status in found if status.st_nlink == 0)
+
     def link_into(self, folder: Path) -> None:
         """Create a link in `folder` to each open file; raise OSError or SourceError on failure."""
         for name, descriptor in self._descriptors.items():

@@ -9,6 +9,7 @@ Nothing is created, changed, locked or renamed in the store. The snapshot is a p
         CURRENT  000021.log
         titandb/        links to Titan's blob files, if any (`open_file_set`)
       narrow/           the same without some SST files, created on request
+      READ_POLICY       the restrictions on reading the store, if any (`read_policy`)
 
 An open file outlives its deletion by the store, so compaction cannot remove data from a running
 backup. The snapshot is consistent if the MANIFEST did not change while the files were opened,
@@ -21,16 +22,27 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.codec.log import read_blocks
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.datadir.open_and_link import allow_descriptors, copy_prefix, is_open, unknown_files
+from bkctl.store.datadir.priority import Priority
+from bkctl.store.datadir.read_policy import (
+    SNAPSHOT_PREFIX,
+    ReadPolicy,
+    StoreReads,
+    forget_cancellation,
+    watch_cancellation,
+)
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, outline, read_manifest
 from bkctl.store.format.manifest_writer import without_files
@@ -43,7 +55,6 @@ from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
 
-_PREFIX = "bkctl-view-"
 _ATTEMPTS = 200
 
 
@@ -67,18 +78,24 @@ class StoreSnapshot:
         self,
         layout: StoreLayout,
         work_dir: Path | None = None,
+        is_cancelled: Callable[[], bool] = lambda: False,
         *,
         point_in_time: bool = False,
         salvages: bool = False,
+        read_limit: int | None = None,
+        priority: Priority = Priority.AUTO,
     ) -> None:
         """Take a consistent snapshot of a store's files, without changing the store.
 
         - `layout`: the locations of the store's files.
         - `work_dir`: where to create the snapshot; by default the system's temporary directory.
+        - `is_cancelled`: a function that ends a wait for the read limit by returning true.
         - `point_in_time`: whether to ignore a truncated final MANIFEST record, as RocksDB does, and
           a corrupt tail of the WAL.
         - `salvages`: whether to leave out SST and blob files that cannot be opened, and list them
           in `lost` and `lost_blobs`, instead of failing.
+        - `read_limit`: the bytes per second that all readers together may read, or None.
+        - `priority`: the CPU and I/O priority of the processes that read the snapshot.
 
         Raise SourceError if the store cannot be read, CorruptionError if files are missing,
         truncated or corrupt, and StorageError if the snapshot cannot be written.
@@ -92,13 +109,17 @@ class StoreSnapshot:
         )
         self.unknown_files: tuple[Path, ...] = ()
         self.is_live = is_open(layout.db_dir)
-        self._logged = 0
-        self._folder = PrivateFolder(_PREFIX, work_dir)
+        self._logged = self._uncharged = 0
+        self._folder = PrivateFolder(SNAPSHOT_PREFIX, work_dir)
         self.db_dir = self._folder.path / "db"
         try:
+            watch_cancellation(self.folder, is_cancelled)
+            policy = ReadPolicy(read_limit, priority.is_low(is_live=self.is_live), self.is_live)
+            self._reads = StoreReads(policy, self.folder)
             with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
             self.state = self._pin()
+            self._publish_policy()
             self.edits, self.lineage = self.state.edits, self._lineage()
             self.has_wal = any(self.db_dir.glob("*.log"))
         except BaseException:
@@ -115,7 +136,37 @@ class StoreSnapshot:
         """Close the store's files and remove the snapshot directory; safe to call twice."""
         self._held.close()
         self._blobs.held.close()
+        forget_cancellation(self.folder)
         self._folder.close()
+
+    def _publish_policy(self) -> None:
+        # RocksDB reads files on both file systems, and fails if one of them refuses O_DIRECT.
+        is_direct = self.is_live and all(
+            can_read_direct(folder / "CURRENT") for folder in (self.source, self.db_dir)
+        )
+        with temp_file_errors(self.folder):
+            StoreReads(replace(self._reads.policy, is_direct=is_direct), self.folder).publish()
+
+    def _read_log(self, descriptor: int, length: int, offset: int) -> bytes:
+        """Read from one of the store's WAL files like `os.pread`.
+
+        A running TiKV reuses WAL files and truncates its Raft log, so its WAL is copied without
+        waiting for the read limit. `charge_logs` makes up for that.
+        """
+        if not self.is_live:
+            return self._reads.pread(descriptor, length, offset)
+        data = read_sparing(descriptor, length, offset)
+        self._uncharged += len(data)
+        return data
+
+    def charge_logs(self) -> None:
+        """Wait until the read limit covers the WAL that was copied from a running store."""
+        uncharged, self._uncharged = self._uncharged, 0
+        self._reads.charge(uncharged)
+
+    def held_back_bytes(self) -> int:
+        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
+        return self._held.deleted_bytes() + self._blobs.held.deleted_bytes()
 
     @property
     def folder(self) -> Path:
@@ -337,7 +388,7 @@ class StoreSnapshot:
             copy_prefix(descriptor, self.db_dir / manifest.path.name, manifest.size)
             self._name_manifest(self.db_dir, manifest.path.name)
             for log in logs:
-                copy_prefix(log.descriptor, self.db_dir / log.path.name, log.size)
+                copy_prefix(log.descriptor, self.db_dir / log.path.name, log.size, self._read_log)
 
     def _find_keys(
         self, manifest: NamedManifest, state: ManifestState, logs: list[OpenLog]

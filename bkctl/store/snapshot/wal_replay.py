@@ -8,6 +8,7 @@ from pathlib import Path
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.shortage import shortage_in_message
+from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
 from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
@@ -88,10 +89,11 @@ def _flush(db_dir: Path, source: Path) -> None:
 
     from bkctl.store.db.rocksdb_options import rocksdb_options
 
+    is_direct = begin_reading(db_dir).policy.is_direct
     mark_blob_indexes(db_dir, source)
 
     def options() -> Options:
-        result = rocksdb_options()
+        result = rocksdb_options(is_direct=is_direct)
         result.set_disable_auto_compactions(True)
         result.set_write_buffer_size(FLUSH_BUFFER)
         result.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())

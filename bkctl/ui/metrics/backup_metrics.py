@@ -85,6 +85,11 @@ FAMILIES = (
     MetricFamily("last_run_files", Gauge, "Number of SST files that the last run wrote."),
     MetricFamily("last_run_size_bytes", Gauge, "Stored size of the last run's SST files in bytes."),
     MetricFamily(
+        "last_run_held_back_bytes",
+        Gauge,
+        "Size of the files that TiKV had deleted but the last run kept open, in bytes.",
+    ),
+    MetricFamily(
         "last_success_timestamp_seconds", Gauge, _last_success("Completion time (Unix time)")
     ),
     MetricFamily("last_success_end_ts", Gauge, _last_success("End timestamp (TSO)")),
@@ -152,6 +157,7 @@ class RunMetrics(CommandMetrics):
         self._set("last_run_bytes", report.total_bytes)
         self._set("last_run_files", report.files)
         self._set("last_run_size_bytes", report.size)
+        self._set("last_run_held_back_bytes", report.held_back_bytes)
         if is_published:
             self._set("last_success_timestamp_seconds", now)
             self._set("last_success_end_ts", report.end_ts)

@@ -30,3 +30,8 @@ def print_figures(page: Page, report: Report) -> None:
         f"  files   {format_count(report.files)}, {format_size(report.size)} ({report.codec}), "
         f"crc64xor {report.crc64xor:016x}"
     )
+    if report.held_back_bytes:
+        page.line(
+            f"  disk    {format_size(report.held_back_bytes)} of files that TiKV had deleted "
+            "stayed on disk until the backup ended"
+        )

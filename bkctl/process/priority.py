@@ -1,0 +1,73 @@
+"""Lower the CPU and I/O priority of a child process, so that it yields to TiKV."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import sys
+
+NICE = 10
+
+# The numbers of the system calls ioprio_set and ioprio_get in a 64-bit Linux process.
+_IOPRIO_CALLS = {
+    "x86_64": (251, 252),
+    "aarch64": (30, 31),
+    "riscv64": (30, 31),
+    "loongarch64": (30, 31),
+    "ppc64le": (273, 274),
+    "s390x": (282, 283),
+}
+_ONE_THREAD = 1
+_CLASS_SHIFT = 13
+_IDLE_CLASS = 3
+_LOWEST_BEST_EFFORT = 2 << _CLASS_SHIFT | 7
+
+_may_lower = False
+
+
+def allow_lowering() -> None:
+    """Let `lower` take effect in this process, which must be a child process of bkctl.
+
+    The main process keeps its priority. It competes with TiKV when it takes a store snapshot, and a
+    process cannot raise its priority again.
+    """
+    global _may_lower
+    _may_lower = True
+
+
+def lower() -> None:
+    """Give all threads of this child process a low CPU and I/O priority; never raise either.
+
+    Threads that start later inherit the priorities. If the system refuses a change, the process
+    continues with the priority that it has.
+    """
+    global _may_lower
+    if not _may_lower:
+        return
+    _may_lower = False
+    for thread in _threads():
+        # The thread may have ended, or a sandbox may forbid the call.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getpriority(os.PRIO_PROCESS, thread) < NICE:
+                os.setpriority(os.PRIO_PROCESS, thread, NICE)
+        _lower_io(thread)
+
+
+def _threads() -> list[int]:
+    """Return the IDs of this process's threads; Linux keeps the priorities for each thread."""
+    try:
+        return [int(name) for name in os.listdir("/proc/self/task")]
+    except OSError:  # Without /proc, only the calling thread is known.
+        return [0]
+
+
+def _lower_io(thread: int) -> None:
+    system = os.uname()
+    calls = _IOPRIO_CALLS.get(system.machine)
+    if calls is None or system.sysname != "Linux" or sys.maxsize < 1 << 32:
+        return
+    set_call, get_call = calls
+    syscall = ctypes.CDLL(None).syscall
+    if syscall(get_call, _ONE_THREAD, thread) >> _CLASS_SHIFT != _IDLE_CLASS:
+        syscall(set_call, _ONE_THREAD, thread, _LOWEST_BEST_EFFORT)
