@@ -91,6 +91,9 @@ class OpenStore(Protocol):
         one of `families`.
         """
 
+    def held_back_bytes(self) -> int:
+        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
+
     def rest(self) -> None:
         """Tell this object that it will not be read for a while, so that it can free resources."""
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
+from bkctl.process.files.page_cache import drop_synced
 from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
 
 OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -117,6 +118,7 @@ def write_temporary(folder: int, data: bytes) -> str:
         file.write(data)
         file.flush()
         os.fsync(fd)
+        drop_synced(fd)
     return temporary
 
 

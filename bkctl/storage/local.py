@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bkctl.errors import StorageError
+from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.trees import remove_tree
 from bkctl.storage.base import (
     STAGING_FOLDER,
@@ -262,6 +263,7 @@ class LocalStorage(Storage):
                         "only regular files can be stored",
                     )
                 os.fsync(source)
+                drop_synced(source)
             finally:
                 os.close(source)
 

@@ -19,7 +19,7 @@ from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replica_choice import Choice
-from bkctl.errors import SourceError, UsageError
+from bkctl.errors import CancelledError, SourceError, UsageError, WorkerDiedError
 from bkctl.regions.plan import BackupRange
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -200,6 +200,14 @@ class RemoteSource:
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> _FetchedRecords:
         return _FetchedRecords(self.records(family, lower, upper))
+
+    def held_back_bytes(self) -> int:
+        """Return the size of the deleted files that the agent keeps open; 0 if it cannot answer."""
+        try:
+            return self.agent.ask(WorkerStore.held_back_bytes)
+        except (WorkerDiedError, CancelledError):
+            # The run's outcome is already decided, and must still be reported.
+            return 0
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self.agent.ask(WorkerStore.without, tuple(files))

@@ -121,6 +121,9 @@ class WorkerStore:
     def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
         return list(self._source.records(family, lower, upper))
 
+    def held_back_bytes(self) -> int:
+        return self._source.held_back_bytes()
+
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self._source.without(files)
 

@@ -316,6 +316,7 @@ class _Sealing:
             return report
         planned = {brange.region.id for brange in plan.ranges}
         covered = self._covered(quorum, plan, cover)
+        part_reports = (self._folder.read_report(state.store_id) for state in quorum.states)
         report = structs.replace(
             report,
             ranges=RangeCounts(
@@ -338,6 +339,7 @@ class _Sealing:
                 for gap in plan.gaps
             ),
             parts=gathered.notes,
+            held_back_bytes=sum(each.held_back_bytes for each in part_reports if each is not None),
         )
         return with_statistics(report, gathered.result)
 

@@ -17,6 +17,7 @@ from bkctl.export.formats.arrow import to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.process.files.access import FILE_MODE
+from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
@@ -118,6 +119,7 @@ class OutputFile:
             try:
                 self._file.flush()
                 os.fsync(self._file.fileno())
+                drop_synced(self._file.fileno())
             except OSError as e:
                 raise self._error(e) from None
         self.close()
