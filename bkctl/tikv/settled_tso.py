@@ -27,6 +27,8 @@ _TRY_SECONDS = 3.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.01, 2.0
 _MOST_THREADS = 32
 _MOST_CLOCK_LEAD_MS = 2000
+# PD advances its TSO every 50 ms.
+_PD_TICK_MS = 100
 _WRITING = "it is still writing an earlier transaction"
 
 
@@ -53,8 +55,8 @@ def take_settled_tso(
     try:
         with PdClient(endpoints, tls, seconds=_PD_SECONDS) as pd:
             ts = pd.tso()
-            while ts < not_before and physical_ms(not_before - ts) <= _MOST_CLOCK_LEAD_MS:
-                pd.wait(_FIRST_PAUSE)
+            if ts < not_before and (lead := physical_ms(not_before - ts)) <= _MOST_CLOCK_LEAD_MS:
+                pd.wait((lead + _PD_TICK_MS) / 1000)
                 ts = pd.tso()
             _settle(pd, ts, partial(fetch_store_states, endpoints, tls), notify)
             return SettledTso(ts, pd.cluster_id)

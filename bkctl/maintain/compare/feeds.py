@@ -111,7 +111,7 @@ class StoreFeed(Feed):
         self, database: Database, lower: bytes, upper: bytes, snapshot: SnapshotSpec
     ) -> None:
         self._scanner = EntryScanner(database, lower, upper, snapshot.start_ts, snapshot.end_ts)
-        if snapshot.decided:
+        if snapshot.decided and database.scan("lock", lower, upper).take(1):
             self._scanner.count_decided(DecidedLocks(snapshot.decided))
         self._default_keys: list[bytes] = []
         super().__init__(self._scan(), TS_SIZE)

@@ -10,6 +10,7 @@ from bkctl.backup.dispatch.resolve_locks import OnlineCluster
 from bkctl.backup.incremental import service_safe_point as gc_hold
 from bkctl.backup.incremental.service_safe_point import HELD_SECONDS, GcHold
 from bkctl.errors import ClusterError, UsageError
+from bkctl.tikv import settled_tso
 from tests.conftest import SampleStore
 from tests.regions.fake_pd import answering, fake_pd
 from tests.support.console import bkctl
@@ -86,11 +87,11 @@ def test_backup_sets_the_safe_point_silently(tmp_path: Path) -> None:
         ((point, seconds),) = held_in(cluster)
         assert (start <= point < cluster.now(), seconds) == (True, 25 * 3600)
         cluster.lock(b"k", Lock("P", b"k", cluster.now(), ttl=600_000, short_value=b"v"))
-        failed = backup_of(cluster, "b", *pd, "--start-ts", point + 1)
+        failed = backup_of(cluster, "b", *pd, "--start-ts", point + 1, "--wait-locks", "0s")
         assert failed.returncode == 4
         assert held_in(cluster)[1:] == [(point, 300)]
         cluster.placement.service_safe_points.clear()
-        backup_of(cluster, "c", *pd, "--gc-ttl", "0s")
+        backup_of(cluster, "c", *pd, "--gc-ttl", "0s", "--wait-locks", "0s")
         assert not held_in(cluster)
 
 
@@ -98,8 +99,10 @@ def test_backup_continues_if_pd_serves_only_http(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc_hold, "_PD_SECONDS", 0.2)
+    monkeypatch.setattr(settled_tso, "_PD_SECONDS", 0.2)
     arguments = ("backup", "--db", sample_store.path, "--region-map", "none", "--progress", "none")
     with fake_pd(answering(b'{"gc_safe_point": 1}')) as pd:
         done = bkctl(*arguments, "--storage", tmp_path / "r", "--pd", pd.address)
     assert done.code == 0, done.stderr
     assert "so GC may remove versions that the next backup needs: " in done.stderr
+    assert "so this machine's clock is used: " in done.stderr
