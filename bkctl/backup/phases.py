@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
-from bkctl.backup.dispatch.lock_retry import Again, wait_for_locks
+from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
@@ -79,12 +79,31 @@ def run_plan(
             task = replace(task, hidden=hide(lost, scope, job.stores.first))
         task = _prepare_lock_resolution(job, task, ranges, job.stores, context, lost)
         result = _run(job, task, ranges, context, _make_size_estimator(read))
-        result = _retry_locked_ranges(result, job, _RangeRetry(job, task, context, lost), context)
+        retry = _RangeRetry(job, task, context, lost)
+        result = _retry_on_other_hosts(result, retry, context, len(job.stores.sources))
+        result = _retry_locked_ranges(result, job, retry, context)
         if request.source.salvages and job.name.endswith(SUFFIX):
             again = partial(_run, job, task, context=context)
             result = retry_without_corrupt_keys(result, again, with_locked=request.resolve_locks)
         context.executor.dismiss()
     result.failures += read.refused
+    return result
+
+
+def _retry_on_other_hosts(
+    result: RunResult, again: Again, context: RunContext, attempts: int
+) -> RunResult:
+    """Back up the ranges of hosts that were lost during the run from the remaining replicas.
+
+    Return `result` updated. A range stays failed if the remaining stores have no quorum for it.
+    """
+    is_of_lost_host = context.executor.is_lost_host_failure
+    for _ in range(attempts):
+        ranges = [each.backup_range for each in result.failures if is_of_lost_host(each.message)]
+        if not ranges or result.cancelled:
+            break
+        others = [each for each in result.failures if not is_of_lost_host(each.message)]
+        result = joined(result, again(sorted(ranges, key=span_of)), others)
     return result
 
 

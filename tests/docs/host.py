@@ -110,7 +110,7 @@ class Host:
         """The commands with the places that they have here."""
         is_of_cluster = "--topology" in text
         if ("/mnt/tikv" in text or is_of_cluster) and not (self._root / "mnt").exists():
-            _make_dead_cluster(self._root / "mnt")
+            make_dead_cluster(self._root / "mnt")
         if is_of_cluster and not (self._home / ".tiup").exists():
             hosts = self._stack.enter_context(SshHosts(self._home))
             hosts.add(sorted((self._root / "mnt").iterdir()))
@@ -176,7 +176,7 @@ def _take_backup(root: Path) -> None:
     assert done.code == 0, done.stderr
 
 
-def _make_dead_cluster(folder: Path) -> None:
+def make_dead_cluster(folder: Path) -> None:
     """Three stores with all of one region in each, of which the last has the most in its log."""
     import random
 

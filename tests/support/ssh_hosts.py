@@ -32,14 +32,15 @@ class _Server(asyncssh.SSHServer):
 class SshHosts:
     """A context manager that keeps TiUP's files for the cluster `prod` under `home`.
 
-    Commands find bkctl at `program`. `commands` and `processes` record what the hosts have run.
+    Commands find bkctl at `program`. `commands` lists what the hosts have run, and
+    `processes` has the last process of each host by SSH port.
     """
 
     def __init__(self, home: Path) -> None:
         self.home = home
         self.cluster_dir = home / ".tiup" / "storage" / "cluster" / "clusters" / "prod"
         self.program = home / "host-bin" / "bkctl"
-        self.commands, self.processes = [], []
+        self.commands, self.processes = [], {}
         self._servers, self._instances = [], []
         self._key = asyncssh.generate_private_key("ssh-ed25519")
         (self.cluster_dir / "ssh").mkdir(parents=True)
@@ -114,7 +115,7 @@ class SshHosts:
         process = await asyncio.create_subprocess_shell(
             session.command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment
         )
-        self.processes.append(process)
+        self.processes[session.get_extra_info("sockname")[1]] = process
         session.stdout.write(b"Welcome to this host")
 
         async def copy(source, target):

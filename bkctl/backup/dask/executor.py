@@ -196,6 +196,9 @@ class DaskExecutor:
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
         return task
 
+    def is_lost_host_failure(self, message: str) -> bool:
+        return False
+
     def open_stores(
         self,
         options: Sequence[SourceOptions],

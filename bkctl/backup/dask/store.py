@@ -135,14 +135,16 @@ class WorkerStore:
     ) -> list[tuple[bytes, bytes]]:
         """Return the transaction locks in the key ranges `spans` that block a read at `end_ts`.
 
-        Each lock is a key-value pair of the lock column family.
+        Each lock is a key-value pair of the lock column family. A transaction can have millions of
+        locks, so only its first in each key range is returned.
         """
-        return [
-            (data_key, value)
-            for span in spans
-            for data_key, value in self._source.records("lock", *span)
-            if parse_lock(value).blocks(decode_data_key(data_key), end_ts)
-        ]
+        found: dict[tuple[int, int, bytes], tuple[bytes, bytes]] = {}
+        for number, span in enumerate(spans):
+            for data_key, value in self._source.records("lock", *span):
+                lock = parse_lock(value)
+                if lock.blocks(decode_data_key(data_key), end_ts):
+                    found.setdefault((number, lock.start_ts, lock.primary), (data_key, value))
+        return list(found.values())
 
     def owns_file(self, path: Path) -> bool:
         """Return whether this machine has a file at `path` that belongs to this process's user."""

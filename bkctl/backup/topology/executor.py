@@ -18,7 +18,7 @@ from bkctl.backup.dask.scheduler import RESOURCE, Scheduler, import_dask
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.topology.login import Login
 from bkctl.backup.topology.topology_file import Host, Instance, Topology
-from bkctl.errors import BkctlError, missing_library
+from bkctl.errors import BkctlError, WorkerDiedError, missing_library
 from bkctl.storage.relay import RelayServer
 from bkctl.storage.url import StorageSpec
 
@@ -75,6 +75,7 @@ class TopologyExecutor(DaskExecutor):
     ) -> None:
         super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
         self._relay, self._warn = relay, warn
+        self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
 
     def _leave_out(self, failed: StoreFailedError) -> bool:
@@ -86,7 +87,12 @@ class TopologyExecutor(DaskExecutor):
 
     def _no_worker_message(self, own: Readers) -> str:
         reason = f" ({own.trouble})" if own.trouble else ""
-        return f"{own.store.label}: the connection to its host was lost{reason}"
+        message = f"{own.store.label}: the connection to its host was lost{reason}"
+        self._lost_host_messages.add(message)
+        return message
+
+    def is_lost_host_failure(self, message: str) -> bool:
+        return message in self._lost_host_messages
 
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
@@ -106,6 +112,8 @@ def _is_shared(agent: RemoteAgent, folder: Path) -> bool:
     probe.touch()
     try:
         return agent.ask(WorkerStore.owns_file, probe)
+    except WorkerDiedError:
+        return False  # the job that is sent next reports the loss, and is repeated elsewhere
     finally:
         probe.unlink()
 

@@ -260,7 +260,7 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
 
     This is the case if the export timestamp is older than TiDB's GC safe point.
     """
-    if scope.has_plain_keys or not may_have_schemas_in(stores):
+    if scope.has_plain_keys:
         return
     point = stored_safe_point(stores)
     if point is not None and point > scope.end_ts:

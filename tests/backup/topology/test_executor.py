@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 from bkctl.backup.topology import executor
 from tests.backup.dask.machines import await_that
 from tests.backup.dask.stores import figures, window_options
+from tests.docs.host import make_dead_cluster
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
 from tests.support.ssh_hosts import SshHosts
@@ -52,7 +54,7 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     assert f"host 127.0.0.1:{down_port} is down" in done.stderr
     assert "TiKV 127.0.0.1:20162: " in done.stderr
     assert not any(str(stores[0].parent) in command for command in hosts.commands)
-    assert [process.returncode for process in hosts.processes] == [0]
+    assert [process.returncode for process in hosts.processes.values()] == [0]
 
     compared = run(hosts, "verify", *storage, "--level", "deep", "--json", "--against")
     assert compared.code == 0, compared.stderr
@@ -122,7 +124,7 @@ def test_a_host_that_forbids_tunnels_is_named(hosts, tmp_path):
 
 
 def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, stores, tmp_path):
-    hosts.add(stores[:2])
+    port = hosts.add(stores[:2])
     command = [sys.executable, "-m", "bkctl", "backup", "--topology", str(hosts.cluster_dir)]
     command += ["--ssh-accept-new", "--ssh-known-hosts", str(tmp_path / "known")]
     command += ["--storage", str(tmp_path / "to"), "--rate-limit", "64KiB"]
@@ -131,7 +133,7 @@ def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, store
     with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as coordinator:
         try:
             await_that(lambda: any((tmp_path / "to").rglob("*.sst*")), coordinator)
-            worker = psutil.Process(hosts.processes[0].pid)
+            worker = psutil.Process(hosts.processes[port].pid)
             on_host = [worker, *worker.children(recursive=True)]
             (address,) = (
                 connection.laddr
@@ -145,6 +147,26 @@ def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, store
             coordinator.kill()
     await_that(lambda: not any(map(is_running, on_host)))
     assert not list((tmp_path / "to").rglob("backupmeta"))
+
+
+def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, monkeypatch):
+    make_dead_cluster(tmp_path / "mnt")
+    *older, newest = sorted((tmp_path / "mnt").iterdir())
+    hosts.add(older)
+    port = hosts.add([newest])
+    send = executor.TopologyExecutor._send
+
+    def kill_and_send(self, job, agent):
+        if agent.store.id == 3 and hosts.processes[port].returncode is None:
+            os.kill(hosts.processes[port].pid, signal.SIGKILL)
+        send(self, job, agent)
+
+    monkeypatch.setattr(executor.TopologyExecutor, "_send", kill_and_send)
+    done = run(hosts, "backup", "--storage", tmp_path / "to", "--json")
+    assert done.code == 0, done.stderr
+    assert "the connection to its host was lost; continuing" in done.stderr
+    local = bkctl("backup", "--db", *older, "--storage", tmp_path / "local", "--json")
+    assert figures(done.document) == figures(local.document)
 
 
 def answers_without_credentials(address):
