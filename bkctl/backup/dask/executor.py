@@ -348,6 +348,7 @@ class DaskExecutor:
         for own in self._readers:
             if agent in own.agents:
                 own.agents.remove(agent)
+                own.loss_reason = why
                 # Its Dask worker may still be running, and can start another agent.
                 own.tried.discard(agent.worker.address)
                 if not own.agents:

@@ -54,6 +54,7 @@ class Readers(Struct, eq=False):
     - `is_over`: set to make the starting agents give up.
     - `tried`: the addresses of Dask workers on which no further agent should be started.
     - `without_agent_since`: the monotonic time at which the last agent was lost.
+    - `loss_reason`: why the last agent was lost.
     - `trouble`: the reason why no replacement agent could be started.
     """
 
@@ -67,6 +68,7 @@ class Readers(Struct, eq=False):
     joining: dict[str, futures.Future[RemoteAgent]] = field(default_factory=dict)
     tried: set[str] = field(default_factory=set)
     without_agent_since: float | None = None
+    loss_reason: str = ""
     trouble: str = ""
     is_over: bool = False
 

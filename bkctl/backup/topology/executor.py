@@ -86,9 +86,10 @@ class TopologyExecutor(DaskExecutor):
         return True
 
     def _no_worker_message(self, own: Readers) -> str:
-        reason = f" ({own.trouble})" if own.trouble else ""
-        message = f"{own.store.label}: the connection to its host was lost{reason}"
-        self._lost_host_messages.add(message)
+        message = f"{own.store.label}: the process that read the store was lost ({own.loss_reason})"
+        if message not in self._lost_host_messages:
+            self._lost_host_messages.add(message)
+            self._warn(f"{message}; its remaining ranges are read from new store snapshots")
         return message
 
     def is_lost_host_failure(self, message: str) -> bool:
