@@ -1,0 +1,30 @@
+"""Name the stores of a cluster that a backup did not read, for example because they are down."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from bkctl.cluster.replica_choice import Choice
+
+
+def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
+    """Return a note that names the stores that have voters but were not read, if there are any.
+
+    `choices` has the selected replica by Region ID, and `read` the IDs of the stores that were read.
+    """
+    absent = sorted(
+        {
+            store_id
+            for choice in choices.values()
+            if choice.config.state != "tombstone"
+            for store_id in (*choice.config.voters, *choice.config.outgoing)
+            if store_id not in read
+        }
+    )
+    if not absent:
+        return ()
+    names = ", ".join(map(str, absent))
+    subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
+    return (f"{subject} not read, so the backup uses only the replicas on the other stores",)
