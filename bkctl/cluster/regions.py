@@ -94,8 +94,10 @@ def cluster_regions(
                 refused[region_id] = Refusal(
                     NOT_LEADER,
                     (
-                        f"{choice.lacking}: acknowledged writes may be missing; specify the other "
-                        "stores with --db too, or back up the available data with --allow-minority"
+                        f"{choice.lacking}: acknowledged writes may be missing; back up all stores "
+                        "with --topology, run bkctl backup --part on each store's host, or specify "
+                        "the other stores with --db too; --allow-minority backs up only the "
+                        "available data"
                     ),
                 )
     region_map = RegionMap.build(regions, "store")

@@ -3,7 +3,7 @@
 1. snapshot  the store
 2. join      the backup, whose name and settings all per-store backups share
 3. select    replicas, using the other stores' states (`bkctl.backup.parts.replica_selection`)
-4. run       the ranges whose selected replica is here, except those already checkpointed
+4. run       the ranges whose selected replica is here, except those that any store has finished
 5. report    the work that remains for other stores
 
 This does not finalize the backup; `bkctl.backup.parts.seal` does.
@@ -23,17 +23,24 @@ from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout, pause_for
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, OnlineCluster, end_locks
 from bkctl.backup.finalize.br_schemas import is_for_tables
-from bkctl.backup.finalize.resume import filter_valid_checkpoints
+from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.key_coverage import Cover, compute_coverage, since_base
-from bkctl.backup.model.range_progress import find_containing_range, finished_span, subtract_spans
+from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.backup.model.range_progress import (
+    span_of,
+    subtract_spans,
+)
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
-from bkctl.backup.parts.parts_dir import PartsFolder, records_of
+from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
+from bkctl.backup.parts.incremental_notes import describe_incremental
+from bkctl.backup.parts.parts_dir import records_of
 from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.parts.register import Joining
+from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in_time
+from bkctl.backup.parts.remedies import host_options
 from bkctl.backup.parts.replica_selection import Waiting
-from bkctl.backup.parts.state import PartState
+from bkctl.backup.parts.state import AsOf, PartState
+from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
 from bkctl.backup.phases import run_plan
 from bkctl.backup.pipeline import summarize_run
 from bkctl.backup.plan.build_plan import Regions, plan_regions, plan_store_reads
@@ -47,7 +54,7 @@ from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
@@ -73,6 +80,21 @@ class PartOutcome(Struct, frozen=True):
     is_freed: bool = False
 
 
+class Attempt(Struct, frozen=True):
+    """How a store backs up its share.
+
+    - `timeout`: how long to wait for the other stores to record their Raft states, if at all.
+    - `in_round`: whether the backup is a round, in which stores take over what others leave.
+    - `takes_over`: whether the store backs up every unfinished range that it can.
+    - `only`: the keys to which a retry is limited, so that it does not repeat other stores' work.
+    """
+
+    timeout: Timeout | None
+    in_round: bool = False
+    takes_over: bool = False
+    only: KeySet | None = None
+
+
 def take_store_backup(
     request: BackupRequest,
     listener: Listener,
@@ -88,26 +110,30 @@ def take_store_backup(
     """
     check_request(request)
     with request.gc_hold or contextlib.nullcontext():
-        return _take_with_retries(request, listener, is_cancelled, notify, timeout)
+        return take_share(request, listener, is_cancelled, notify, Attempt(timeout))
 
 
-def _take_with_retries(
+def take_share(
     request: BackupRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
-    timeout: Timeout | None,
+    attempt: Attempt,
 ) -> PartOutcome:
     """Run the per-store backup, and repeat it while ranges fail on locks and the request allows it.
 
     Each attempt starts from the beginning, because other replicas may be selected by then.
     """
-    locks, waiting = request.wait_locks, Waiting(timeout, is_cancelled)
+    locks, waiting = request.wait_locks, Waiting(attempt.timeout, is_cancelled)
     cluster = request.cluster if request.resolve_locks else None
     deadline = None if locks is None else locks.clock() + locks.seconds
     freed = 0
     while True:
-        outcome = _take(request, listener, is_cancelled, notify, waiting, cluster)
+        outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, cluster)
+        if attempt.in_round:
+            failed = (KeyRange(each.start_key, each.end_key) for each in outcome.report.errors)
+            attempt = structs.replace(attempt, only=KeySet.of(failed), takes_over=True)
+            waiting = Waiting(None)
         if outcome.is_freed and freed < _MOST_FREED and not is_cancelled():
             # A follower may apply the lock resolution later.
             pause_for(freed * _FREED_PAUSE, locks or Timeout(0), is_cancelled)
@@ -123,7 +149,7 @@ def _take_with_retries(
             raise CancelledError(0)
 
 
-def check_request(request: BackupRequest) -> None:
+def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
     """Raise UsageError if the request has options that `--part` does not support."""
     if request.others:
         raise UsageError(
@@ -134,10 +160,6 @@ def check_request(request: BackupRequest) -> None:
         raise UsageError(
             "--part requires the stores' own region metadata; specify --region-map store"
         )
-    if request.tables is not None:
-        raise UsageError(
-            "--filter cannot be used with --part, which backs up all tables; remove --filter"
-        )
     if request.resume:
         raise UsageError("a backup with --part resumes automatically; remove --resume")
     if request.source.raft_log is not RaftLogMode.COMMITTED:
@@ -147,7 +169,8 @@ def check_request(request: BackupRequest) -> None:
         )
     if request.store_id is not None:
         raise UsageError("--part always uses the store's own ID; remove --store-id")
-    check_past(request.scope.end_ts, time.time() * 1000)
+    if not in_round:  # a round waits for its end timestamp, which may come from PD
+        check_past(request.scope.end_ts, time.time() * 1000)
 
 
 def check_past(end_ts: int, now_ms: float) -> None:
@@ -168,6 +191,7 @@ def _take(
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
     waiting: Waiting,
+    attempt: Attempt,
     cluster: OnlineCluster | None = None,
 ) -> PartOutcome:
     started_at = time.time()
@@ -175,14 +199,19 @@ def _take(
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     with (
         backup_workers(request.jobs) as workers,
-        _opened(request, listener) as storage,
+        open_shared(request, listener) as storage,
         contextlib.ExitStack() as held,
     ):
-        joining = Joining(request, storage, started_at, waiting, notify, held)
+        options = host_options(request, attempt.timeout)
+        joining = Joining(request, storage, started_at, waiting, notify, held, options)
         executor = workers.electing(joining)
         with open_request(request, executor, is_cancelled, notify) as stores:
             part = joining.joined(stores.ident.api_version)
             store_id, parts_folder = part.state.store_id, part.folder
+            if attempt.takes_over:
+                part = structs.replace(
+                    part, quorum=structs.replace(part.quorum, preferred=store_id)
+                )
             quorum = part.quorum
             job = Job(
                 request,
@@ -196,17 +225,15 @@ def _take(
                 records=records_of(store_id),
                 home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
             )
-            read = _plan(job, part.quorum, part.state)
-            claimed = Claimed(
-                parts_folder.backup_dir,
-                _keep_valid_checkpoints(parts_folder, job, read, quorum, part.state),
-            )
-            _record_unchanged(parts_folder, job, read.plan)
-            if any(subtract_spans(read.ranges, claimed.spans(job.scope.has_plain_keys))):
-                check_stored_safe_point(request, job.scope, stores)
-            result = run_plan(
-                job, read, claimed, RunContext(executor, listener, is_cancelled, notify)
-            )
+            context = RunContext(executor, listener, is_cancelled, notify)
+            keys = None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
+            read, claimed, result = _run(job, part, keys, attempt, context)
+            is_elected = quorum.is_elected_for(store_id)
+            if keys is META_KEYS and is_elected and not (result.failures or result.cancelled):
+                keys = _wait_for_table_keys(job, part, waiting)
+                if keys is not None:
+                    whole = structs.replace(attempt, only=None)
+                    read, claimed, result = _run(job, part, keys, whole, context)
             freed = []
             if cluster is not None:
                 ask = AskCluster(
@@ -221,7 +248,59 @@ def _take(
             report = summarize_run(job, read, claimed, result)
         parts_folder.write_report(store_id, report)
     left = tuple(_describe_remaining_work(part.quorum, part.state))
-    return PartOutcome(report, left, part.quorum.is_elected_for(store_id), bool(freed))
+    if request.tables is not None and (keys is None or keys is META_KEYS):
+        left += ("the tables that --filter selects are unknown until TiDB's schemas are backed up",)
+        is_elected = False
+    return PartOutcome(report, left, is_elected, bool(freed))
+
+
+def _run(
+    job: Job, part: Joined, keys: KeySet | None, attempt: Attempt, context: RunContext
+) -> tuple[ReadPlan, Claimed, RunResult]:
+    """Back up the store's unfinished share of `keys`, or of all keys if that is None."""
+    folder, is_plain = part.folder, job.scope.has_plain_keys
+    whole = _plan_cluster(job, part.quorum, keys)
+    own = _own_share(job, part, whole)
+    own_keys = KeySet.of(KeyRange(*span_of(brange)) for brange in own.ranges)
+    finished = read_finished(
+        folder,
+        part.quorum,
+        whole.ranges,
+        is_plain,
+        lambda each: each.store_id == job.store_id or bool(own_keys.within(KeyRange(*each.span))),
+    )
+    mine = [each for each in finished if each.store_id == job.store_id]
+    kept = [each.record for each in mine if not each.is_skipped]
+    folder.keep(job.store_id, kept)
+    elsewhere = [each.span for each in finished if each.store_id != job.store_id or each.is_skipped]
+    own = structs.replace(own, ranges=tuple(subtract_spans(own.ranges, elsewhere)))
+    if attempt.only is not None:
+        done = KeySet.of(KeyRange(record.start_key, record.end_key) for record in kept)
+        own = limited_to(own, attempt.only | done, is_plain)
+    read, claimed = _plan_reads(job, part.quorum, own), Claimed(folder.backup_dir, kept)
+    skipped = [each.record for each in mine if each.is_skipped]
+    folder.write_unchanged(job.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
+    if any(subtract_spans(read.ranges, claimed.spans(is_plain))):
+        with noting_gc(folder):
+            check_stored_safe_point(job.request, job.scope, job.stores)
+    return read, claimed, run_plan(job, read, claimed, context)
+
+
+def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | None:
+    """Return the keys that `--filter` selects, or None if the schemas do not arrive in time."""
+    ranges = _plan_cluster(job, part.quorum, META_KEYS).ranges
+
+    def is_meta(checkpoint: StoreCheckpoint) -> bool:
+        return bool(
+            META_KEYS.within(KeyRange(checkpoint.record.start_key, checkpoint.record.end_key))
+        )
+
+    while (keys := part.folder.read_table_keys()) is None:
+        finished = read_finished(part.folder, part.quorum, ranges, False, is_meta)
+        keys = record_table_keys(job.request, part.folder, list(filter(is_meta, finished)))
+        if keys is not None or not waiting.pause():
+            break
+    return keys
 
 
 def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
@@ -235,7 +314,8 @@ def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
 
 
 @contextlib.contextmanager
-def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
+def open_shared(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
+    """Open the storage through which the stores coordinate; raise UsageError if they cannot."""
     with counted_storage(request.storage, listener.storage_used) as storage:
         if storage.discards:
             raise UsageError(
@@ -245,30 +325,46 @@ def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
         yield storage
 
 
-def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
-    """Plan this store's share of a multi-machine backup, and return the key ranges to read.
-
-    The share consists of the Regions whose replica on this store was selected to be backed up.
-    """
-    request, scope = job.request, job.scope
-    chosen = quorum.regions
+def _plan_cluster(job: Job, quorum: Quorum, keys: KeySet | None) -> Plan:
+    """Plan the key ranges of all stores, limited to `keys` unless that is None."""
+    scope, chosen = job.scope, quorum.regions
     regions = Regions(chosen.region_map, chosen.skipped, chosen)
-    cluster_plan = plan_regions(
+    plan = plan_regions(
         regions, (scope.start_key, scope.end_key), None, is_raw=scope.has_plain_keys
     )
-    number = quorum.number_of(state.store_id)
+    return plan if keys is None else limited_to(plan, keys, scope.has_plain_keys)
+
+
+def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
+    """Return the ranges whose selected replica is on this store, each with its `as_of`."""
+    quorum, state = part.quorum, part.state
+    chosen, number = quorum.regions, quorum.number_of(state.store_id)
     # Inferred transaction outcomes remain valid only while the same replicas are selected.
-    mark = (quorum.mark,) if request.resolve_locks and quorum.is_dead else ()
-    own = Plan(
-        tuple(
-            structs.replace(brange, view=0, as_of=(*state.as_of(brange.region.id), *mark))
-            for brange in cluster_plan.ranges
-            if chosen.numbers.get(brange.region.id) == number
-            and brange.region.id not in chosen.refused
-        ),
-        (),
-        (),
+    mark = (quorum.mark,) if job.request.resolve_locks and quorum.is_dead else ()
+    are_states_sound = all(
+        each.ident.cluster_id == state.ident.cluster_id
+        and was_taken_in_time(each, part.folder, job.scope.end_ts)
+        for each in quorum.states
     )
+    nothing = ReadPlan(Plan((), (), ()), (), Cover((), ()))
+    (covered,) = with_recovery_points((CoveredKeys(job.scope.window, 0),), job, nothing, 0)
+
+    def as_of(region_id: int) -> AsOf:
+        if are_states_sound and quorum.is_final_for(region_id):
+            return as_final(state.as_of(region_id), covered.through or 0)
+        return (*state.as_of(region_id), *mark)
+
+    ranges = tuple(
+        structs.replace(brange, view=0, as_of=as_of(brange.region.id))
+        for brange in whole.ranges
+        if chosen.numbers.get(brange.region.id) == number and brange.region.id not in chosen.refused
+    )
+    return Plan(ranges, (), ())
+
+
+def _plan_reads(job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
+    """Decide how to read the key ranges `own`, which are this store's share of the backup."""
+    request, scope, chosen = job.request, job.scope, quorum.regions
     replicas = chosen_notes(own, quorum.choices, quorum.states)
     planned = {brange.region.id for brange in own.ranges}
     minority = tuple(each for each in chosen.minority if each in planned)
@@ -282,7 +378,13 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
     is_plain = request.schemas is not False and request.cipher is None
     has_schemas = is_plain and is_for_tables(scope.kind, api_version, asked)
     return ReadPlan(
-        own, reads, cover, replicas=replicas, minority=minority, has_schemas=has_schemas
+        own,
+        reads,
+        cover,
+        replicas=replicas,
+        notes=describe_incremental(own, job.base),
+        minority=minority,
+        has_schemas=has_schemas,
     )
 
 
@@ -292,33 +394,6 @@ def _own_cover(plan: Plan, scope: Scope) -> Cover:
         plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys
     ).covered
     return Cover(covered, ())
-
-
-def _keep_valid_checkpoints(
-    parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: PartState
-) -> list[FinishedRange]:
-    """Return the checkpoints of this store that a repeated `--part` backup can reuse.
-
-    A checkpoint is reusable if its SST files are valid and its Region replica is still in the same
-    Raft state. The store's other checkpoints and SST files are deleted.
-    """
-    records: list[FinishedRange] = []
-    end = b""
-    for record in parts_folder.records(job.store_id):
-        span = finished_span(record, job.scope.has_plain_keys)
-        planned = find_containing_range(span, read.plan.ranges)
-        if planned is None or span[0] < end:
-            continue
-        if quorum.accepts(record, state, planned.region.id):
-            records.append(record)
-            end = span[1]
-    kept = filter_valid_checkpoints(parts_folder.backup_dir, records)
-    parts_folder.keep(job.store_id, kept)
-    return kept
-
-
-def _record_unchanged(parts_folder: PartsFolder, job: Job, plan: Plan) -> None:
-    parts_folder.write_unchanged(job.store_id, map(_unchanged, plan.unchanged))
 
 
 def _unchanged(brange: BackupRange) -> FinishedRange:

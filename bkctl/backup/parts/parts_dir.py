@@ -3,6 +3,8 @@
     <backup>/parts/store-4.state          the store's state (`bkctl.backup.parts.state`)
     <backup>/parts/store-4.lock           the run that is backing up the store
     <backup>/parts/store-4.report.json    the report of its last run
+    <backup>/parts/tables.json            the key ranges that `--filter` selects
+    <backup>/parts/gc-passed              exists if a store saw that GC has passed the end timestamp
     <backup>/parts-done/store-4/*         checkpoints of its finished ranges
     <backup>/parts-done/unchanged-4/*     checkpoints of ranges without changes
 
@@ -13,11 +15,15 @@ sealed.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import re
 from collections.abc import Callable, Iterable, Sequence
 
+from msgspec import Struct
+
 from bkctl.backup.parts.state import MAX_STATE_BYTES, PartState, read_digest, read_state
-from bkctl.errors import CorruptionError
+from bkctl.codec.json_struct import Hex, decode, encode
+from bkctl.errors import CorruptionError, RepositoryLockedError
 from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     keep_checkpoints,
@@ -26,14 +32,20 @@ from bkctl.repository.backup_dir.checkpoint import (
 )
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.names import PARTS_DONE_FOLDER, PARTS_FOLDER
 from bkctl.repository.catalog.file_stats import parse_origin
-from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
+from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import open_stored
 
 _OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock)")
 _MAX_REPORT_BYTES = 1 << 28
+_TABLES, _GC_PASSED = "tables.json", "gc-passed"
+
+
+class _TableKeys(Struct, frozen=True):
+    ranges: tuple[tuple[Hex, Hex], ...]
 
 
 class PartsFolder:
@@ -120,6 +132,42 @@ class PartsFolder:
         of = Lockable(self._object(f"store-{store_id}.lock"), what)
         return repository_lock(self.storage, command, notify=notify, of=of, wait=wait)
 
+    def is_busy(self) -> bool:
+        """Return whether a running process holds the lock of any store's share of this backup."""
+        for store_id in self.store_ids("lock"):
+            of = Lockable(self._object(f"store-{store_id}.lock"), f"the part of store {store_id}")
+            try:
+                RepositoryLock(self.storage, "seal", Timing(), lambda message: None, of).find_dead()
+            except RepositoryLockedError:
+                return True
+        return False
+
+    def write_table_keys(self, keys: KeySet) -> None:
+        """Record the key ranges that `--filter` selects."""
+        ranges = tuple((each.start_key, each.end_key) for each in keys.ranges)
+        data = encode(_TableKeys(ranges))
+        self.storage.write(self._object(_TABLES), _checksum(data) + data)
+
+    def read_table_keys(self) -> KeySet | None:
+        """Return the key ranges that `--filter` selects, or None if no intact record has them."""
+        try:
+            stored = self.storage.read(self._object(_TABLES), _MAX_REPORT_BYTES)
+            data = stored.partition(b"\n")[2]
+            if stored != _checksum(data) + data:
+                return None
+            ranges = decode(data, _TableKeys, _MAX_REPORT_BYTES).ranges
+        except (NotFoundError, ValueError):
+            return None
+        return KeySet.of(KeyRange(*each) for each in ranges)
+
+    def note_gc_passed(self) -> None:
+        """Record that GC has passed the end timestamp, so that no more ranges can be backed up."""
+        self.storage.write(self._object(_GC_PASSED), b"")
+
+    def has_gc_passed(self) -> bool:
+        """Return whether a store has found that GC has passed the end timestamp."""
+        return self.storage.stat(self._object(_GC_PASSED)) is not None
+
     def write_report(self, store_id: int, report: Report) -> None:
         """Save the report of a store's latest `--part` backup attempt, for `bkctl seal` to read."""
         self.storage.write(self._object(f"store-{store_id}.report.json"), report.to_json())
@@ -190,6 +238,10 @@ class PartsFolder:
 
     def _own(self, name: str) -> str:
         return self.backup_dir.object_name(name)
+
+
+def _checksum(data: bytes) -> bytes:
+    return hashlib.sha256(data).hexdigest().encode() + b"\n"
 
 
 def records_of(store_id: int) -> str:

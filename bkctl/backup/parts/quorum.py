@@ -10,17 +10,17 @@ writes that were acknowledged before the earliest one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.parts.state import PartState
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.cluster.replica_choice import Choice, ReplicaCandidate, choose
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
-from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import parse_origin
 
 
@@ -29,11 +29,13 @@ class Quorum(Struct, frozen=True, dict=True):
     replicas.
 
     `states` are sorted by store ID. With `allow_minority`, the newest Raft log is used even if
-    fewer than a majority of a Region's voters have recorded their states.
+    fewer than a majority of a Region's voters have recorded their states. `preferred` is the ID of
+    a store that is selected whenever its replica is among the best, or 0.
     """
 
     states: tuple[PartState, ...]
     allow_minority: bool
+    preferred: int = 0
 
     @classmethod
     def of(cls, states: Iterable[PartState], *, allow_minority: bool) -> Quorum:
@@ -57,20 +59,32 @@ class Quorum(Struct, frozen=True, dict=True):
     def _spread(self, choice: Choice) -> Choice:
         """Choose one of a Region's identical replicas to back up.
 
-        The choice depends on the Region ID, which spreads the work evenly over the stores.
+        The choice depends on the Region ID, which spreads the work evenly over the stores. It is
+        made by rendezvous hashing: a store that is selected among all stores is also selected among
+        any subset that contains it, so it does not matter which other stores it has seen.
         """
         best = choice.best
         if best is None or choice.unfit or best.number not in choice.decided:
             return choice
-        as_of = self.states[best.number].as_of(choice.region_id)
+
+        def log_and_epoch(status: ReplicaStatus) -> tuple[int, ...]:
+            # How far a log is applied is left out, because all of these stores apply all of it.
+            return status.last_term, status.last_index, status.conf_ver, status.version
+
         alike = [
             ReplicaCandidate(number, replica_status)
             for number in choice.decided
-            if self.states[number].as_of(choice.region_id) == as_of
-            and (replica_status := self.states[number].by_region[choice.region_id]).has_data
+            if (replica_status := self.states[number].by_region[choice.region_id]).has_data
+            and log_and_epoch(replica_status) == log_and_epoch(best.replica_status)
             and (replica_status.state, replica_status.trouble) == (best.replica_status.state, "")
         ]
-        return replace(choice, best=alike[choice.region_id % len(alike)]) if alike else choice
+
+        def rank(replica: ReplicaCandidate) -> tuple[bool, bytes]:
+            store_id = self.states[replica.number].store_id
+            digest = hashlib.sha256(f"{choice.region_id}:{store_id}".encode()).digest()
+            return store_id == self.preferred, digest
+
+        return replace(choice, best=max(alike, key=rank)) if alike else choice
 
     @cached_property
     def regions(self) -> ClusterRegions:
@@ -98,18 +112,27 @@ class Quorum(Struct, frozen=True, dict=True):
             digest.update(f"{region_id} {best} {choice.lacking} {choice.unfit}\n".encode())
         return int.from_bytes(digest.digest()[:8], "big")
 
-    def accepts(self, record: FinishedRange, state: PartState, region_id: int) -> bool:
-        """Return whether a checkpoint from an earlier run is still valid for a store's Region
-        replica.
+    def is_final_for(self, region_id: int) -> bool:
+        """Return whether a Region's selected replica has all writes, whichever stores come later.
 
-        `state` is the store's current Raft state. The checkpoint `record` must come from that
-        store, and the replica's Raft state must be unchanged. If the earlier run had to infer
-        whether a transaction committed, the selected replicas of all other Regions must be
+        While other stores have log entries left to apply, those may complete a pending merge.
+        """
+        choice = self.choices[region_id]
+        if self.is_dead or choice.best is None or not choice.has_majority:
+            return False
+        return choice.best.replica_status.state != "merging" or not self.behind
+
+    def accepts(self, record: FinishedRange, region_id: int) -> bool:
+        """Return whether a checkpoint was read from the replica that is selected now.
+
+        A replica with the same Raft state on another store is as good. If the checkpoint's run had
+        to infer whether a transaction committed, the selected replicas of all other Regions must be
         unchanged too.
         """
-        as_of = state.as_of(region_id)
-        if any(_parse_store_id(file) != state.store_id for file in record.files):
+        number = self.regions.numbers.get(region_id)
+        if number is None or region_id in self.regions.refused:
             return False
+        as_of = self.states[number].as_of(region_id)
         if not as_of or record.as_of[: len(as_of)] != as_of:
             return False
         if not any(lock.is_presumed for lock in record.decided_locks):
@@ -213,7 +236,21 @@ class Quorum(Struct, frozen=True, dict=True):
         )
 
 
-def _parse_store_id(file: BackupFile) -> int | None:
-    """Return the store ID in a backup file's name, or None if the name has none."""
-    origin = parse_origin(file.name)
-    return None if origin is None else origin.store_id
+def earlier_quorums(quorum: Quorum) -> Iterator[Quorum]:
+    """Yield what `quorum` was before its newest states, while every Region has a Raft quorum.
+
+    Stopped stores are not considered alone if another store is running, because what they infer
+    about transactions holds only for an offline cluster.
+    """
+    states = sorted(quorum.states, key=lambda state: state.pinned_ms)
+    for count in range(len(states) - 1, 0, -1):
+        earlier = Quorum.of(states[:count], allow_minority=False)
+        if earlier.missing() or earlier.is_dead != quorum.is_dead:
+            return
+        yield earlier
+
+
+def is_from_store(record: FinishedRange, store_id: int) -> bool:
+    """Return whether the names of all files of a checkpoint have this store ID."""
+    origins = (parse_origin(file.name) for file in record.files)
+    return all(origin is not None and origin.store_id == store_id for origin in origins)

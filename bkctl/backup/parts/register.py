@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
+from bkctl.backup.parts.settings import ROUND_SETTING
 from bkctl.backup.parts.state import PartState, settings_digest
 from bkctl.backup.pipeline import (
     build_backup_identity,
@@ -31,6 +32,7 @@ from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
+from bkctl.repository.catalog.summary import settings_in
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 
@@ -66,6 +68,7 @@ class Joining:
 
     - `start_time`: a time before the snapshot was taken, in Unix seconds.
     - `held`: an ExitStack that releases the store's lock in the backup when it closes.
+    - `options`: the options to record for a repeated run (`PartState.options`).
     """
 
     def __init__(
@@ -76,7 +79,9 @@ class Joining:
         waiting: Waiting,
         notify: Callable[[str], None],
         held: contextlib.ExitStack,
+        options: tuple[str, ...] = (),
     ) -> None:
+        self._options = options
         self._request, self._storage = request, storage
         self._started_at, self._waiting, self._notify, self._held = (
             start_time,
@@ -91,12 +96,10 @@ class Joining:
         """Register the store and select replicas; raise UsageError if it does
         not match the backup.
         """
-        ident, _ = candidate.read()
-        given = self._request.source.api_version
-        ident = ident if given is None else replace(ident, api_version=given)
-        self._check(ident, source)
+        ident = identify(self._request, candidate, source)
+        self._check(source)
         if self._joined is None:
-            self._joined = self._join(ident, source)
+            self._joined = self._join(ident)
         _, _, records = self._joined
 
         def make(
@@ -111,6 +114,7 @@ class Joining:
                 records.settings,
                 socket.gethostname(),
                 str(self._request.source.path.absolute()),
+                self._options,
             )
 
         self._quorum = run_replica_selection(
@@ -136,12 +140,7 @@ class Joining:
             scope = replace(scope, api_version=api_version)
         return Joined(scope, base, records.folder, state, quorum)
 
-    def _check(self, ident: StoreIdent, source: RaftSource) -> None:
-        if not ident.store_id or not ident.cluster_id:
-            raise UsageError(
-                f"{source.path}: the store has no store ID and cluster ID (StoreIdent record), "
-                "which --part requires"
-            )
+    def _check(self, source: RaftSource) -> None:
         end_ts = self._request.scope.end_ts
         if not is_end_ts_safely_past(end_ts, self._started_at * 1000, is_live=source.is_live):
             raise UsageError(
@@ -150,34 +149,94 @@ class Joining:
                 "flight; run bkctl backup --part later, or specify an earlier --end-ts"
             )
 
-    def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _StateFiles]:
+    def _join(self, ident: StoreIdent) -> tuple[Scope, Base, _StateFiles]:
         request = self._request
-        scope = request.scope.checked_of(ident.api_version, source.path)
-        if request.incremental and scope.has_plain_keys:
-            raise UsageError(
-                "--part cannot take incremental backups of RawKV data that has no timestamps; "
-                "remove --incremental"
-            )
-        subject = build_backup_identity(request, scope, ident.cluster_id, 0)
-        base = find_start(request, scope, subject, self._storage)
-        scope = replace(scope, start_ts=base.start_ts)
-        protect_from_gc(request, scope, ident.cluster_id, base)
-        folder = PartsFolder(
-            self._storage, request.name or default_backup_name(scope.end_ts, scope.kind)
-        )
-        settings = {
-            **build_resume_settings(request, scope, ident.cluster_id, 0, base.name),
-            PART_SETTING: True,
-        }
-        if request.schemas is False:
-            settings["schemas"] = False
-        _claim(folder, settings)
+        reserved = reserve_backup(request, self._storage, ident)
+        folder = reserved.folder
         self._held.enter_context(
             folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)
         )
         _refuse_sealed(folder)  # it may have been sealed before the lock was acquired
-        records = _StateFiles(folder, ident.store_id, settings_digest(settings), self._notify)
-        return scope, base, records
+        records = _StateFiles(folder, ident.store_id, reserved.digest, self._notify)
+        return reserved.scope, reserved.base, records
+
+
+def identify(request: BackupRequest, candidate: Candidate, source: RaftSource) -> StoreIdent:
+    """Return the identity of the store; raise UsageError if it has none."""
+    ident, _ = candidate.read()
+    if not ident.store_id or not ident.cluster_id:
+        raise UsageError(
+            f"{source.path}: the store has no store ID and cluster ID (StoreIdent record), "
+            "which --part requires"
+        )
+    given = request.source.api_version
+    return ident if given is None else replace(ident, api_version=given)
+
+
+class Reserved(Struct, frozen=True):
+    """A `--part` backup whose name is reserved; `digest` identifies its settings."""
+
+    scope: Scope
+    base: Base
+    folder: PartsFolder
+    digest: str
+
+
+def reserve_backup(
+    request: BackupRequest, storage: Storage, ident: StoreIdent, open_until: int = 0
+) -> Reserved:
+    """Start the `--part` backup of `request`, or check that the started one has the same settings.
+
+    With `open_until`, a new backup is a round that stores can join until then, in Unix
+    milliseconds.
+    """
+    scope = request.scope.checked_of(ident.api_version, request.source.path)
+    if request.incremental and scope.has_plain_keys:
+        raise UsageError(
+            "--part cannot take incremental backups of RawKV data that has no timestamps; "
+            "remove --incremental"
+        )
+    subject = build_backup_identity(request, scope, ident.cluster_id, 0)
+    base = find_start(request, scope, subject, storage)
+    scope = replace(scope, start_ts=base.start_ts)
+    folder = PartsFolder(storage, request.name or default_backup_name(scope.end_ts, scope.kind))
+    with noting_gc(folder):
+        protect_from_gc(request, scope, ident.cluster_id, base)
+    settings = {
+        **build_resume_settings(request, scope, ident.cluster_id, 0, base.name),
+        PART_SETTING: True,
+    }
+    if request.schemas is False:
+        settings["schemas"] = False
+    if (claim := folder.backup_dir.read_claim()) is not None:
+        open_until = settings_in(claim).get(ROUND_SETTING, 0)
+    if open_until:
+        settings[ROUND_SETTING] = open_until
+    _claim(folder, settings)
+    return Reserved(scope, base, folder, settings_digest(settings))
+
+
+@contextlib.contextmanager
+def noting_gc(folder: PartsFolder) -> Iterator[None]:
+    """Tell `bkctl seal` if the block finds that GC has passed the end timestamp."""
+    try:
+        yield
+    except UsageError as e:
+        if "is later than --end-ts" not in str(e):
+            raise
+        if folder.backup_dir.read_claim() is not None and not folder.backup_dir.is_complete():
+            folder.note_gc_passed()
+        raise UsageError(
+            f"{e} and a different --name on every host, or remove both options so that the stores "
+            "agree on them"
+        ) from None
+
+
+def was_taken_in_time(state: PartState, folder: PartsFolder, end_ts: int) -> bool:
+    """Return whether a state was recorded safely after `end_ts`, by every clock that is known."""
+    # Use the earlier of the machine's clock and the storage's, which may report whole seconds.
+    pinned_ms = min(state.pinned_ms, folder.recorded_ms(state.store_id) + 1000)
+    return is_end_ts_safely_past(end_ts, pinned_ms, is_live=state.is_live)
 
 
 def is_end_ts_safely_past(end_ts: int, pinned_ms: float, *, is_live: bool) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from bkctl.backup.dispatch.lock_retry import Timeout
+from bkctl.backup.dispatch.lock_retry import Timeout, pause_for
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -105,6 +105,16 @@ class Waiting:
         After that period, the backup waits only for stores that a Raft quorum depends on.
         """
         return self._timeout is None or self._timeout.clock() >= self._grace_until
+
+    def pause(self) -> bool:
+        """Wait for a moment; return False instead if the timeout has expired."""
+        timeout = self._timeout
+        if timeout is None or timeout.clock() >= self._until:
+            return False
+        pause_for(_PAUSE_SECONDS, timeout, self._is_cancelled)
+        if self._is_cancelled():
+            raise CancelledError(0)
+        return True
 
     def for_change(self, records: PartStateStore, signature: object) -> bool:
         """Wait until another store's state may have changed; return False if the timeout has

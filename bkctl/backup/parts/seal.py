@@ -3,38 +3,41 @@
 1. read      the states of all stores; no per-store backup may be running
 2. check     same cluster and settings, every state newer than the end timestamp, same base
 3. select    replicas from all states; no store may have committed entries left to apply
-4. collect   each range from the store and replica state that is selected for it
+4. collect   the valid checkpoints of all stores (`bkctl.backup.parts.finished_ranges`)
 5. finalize  as for any other backup
 
-If there are problems, they are reported per store with the command to run, and nothing is
-finalized.
+If that fails, the stores that came last are left out, because the others may have completed the
+backup as a Raft quorum. If there are still problems, they are reported per store with the command
+to run, and nothing is finalized.
 """
 
 from __future__ import annotations
 
 import contextlib
-import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
 from bkctl.backup.dispatch.unchanged_files import UNCHANGED
+from bkctl.backup.finalize.absent_stores import describe_absent_stores
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
-from bkctl.backup.model.key_coverage import Cover, compute_coverage, since_base
-from bkctl.backup.model.range_progress import group_by_store
+from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.backup.parts.collect_ranges import Gathered, gather
+from bkctl.backup.parts.finished_ranges import StoreCheckpoint
+from bkctl.backup.parts.incremental_notes import describe_incremental
 from bkctl.backup.parts.parts_dir import PartsFolder
-from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.parts.register import is_end_ts_safely_past
+from bkctl.backup.parts.quorum import Quorum, earlier_quorums
+from bkctl.backup.parts.register import was_taken_in_time
+from bkctl.backup.parts.remedies import run_again, run_first
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
+from bkctl.backup.parts.table_keys import META_KEYS
 from bkctl.backup.plan.build_plan import Regions, plan_regions
 from bkctl.backup.plan.replica_checks import chosen_notes
-from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
@@ -63,11 +66,13 @@ class SealOutcome(Struct, frozen=True):
     """The result of `bkctl seal`, which combines per-store backups into one finalized backup.
 
     The report's status is `ok` if the backup was finalized. Otherwise `remedies` lists the commands
-    that the user must run first.
+    that the user must run first, and `can_take_over` says whether a new run on a store that has
+    already taken part could help.
     """
 
     report: Report
     remedies: tuple[str, ...]
+    can_take_over: bool = False
 
 
 class _Problems(Struct):
@@ -117,28 +122,62 @@ class _Sealing:
         self._started_at, self._allow_gaps = started_at, allow_gaps
         self._problems = _Problems()
         self._plain = False
+        self._asked = KeySet((settings.window,))
+        self._all: list[PartState] = []
 
     def run(self, lock: RepositoryLock) -> SealOutcome:
         """Check the per-store backups, finalize the backup if they are complete, and return the
         outcome.
         """
-        states = self._states()
+        states = self._all = self._states()
         base = self._base(states)
-        quorum = Quorum.of(states, allow_minority=self._settings.allow_minority)
-        if not self._problems.errors:
-            self._check_applied(quorum)
         if not states or self._problems.errors or base is None:
-            return self._refused(self._report())
+            return self._refused(self._report(), can_take_over=base is not None)
         self._plain = self._settings.has_plain_keys(states[0].ident.api_version)
+        quorum = Quorum.of(states, allow_minority=self._settings.allow_minority)
+        report, gathered = self._check(quorum, base, self._allow_gaps)
+        if not self._problems.errors:
+            return SealOutcome(self._publish(report, gathered, quorum, lock), ())
+        problems = self._problems
+        for earlier in earlier_quorums(quorum):
+            self._problems = _Problems()
+            other_report, other = self._check(earlier, base, allow_gaps=False)
+            if not self._problems.errors:
+                return SealOutcome(self._publish(other_report, other, earlier, lock), ())
+        self._problems = problems
+        if self._folder.has_gc_passed():
+            self._problems = _Problems()
+            self._problems.add(
+                f"GC has passed the end timestamp ({format_ts(self._settings.end_ts)}), so the "
+                "missing key ranges can no longer be backed up; start a new backup by running "
+                "bkctl backup --part without --name and --end-ts on every host"
+            )
+            return self._refused(report)
+        return self._refused(report, can_take_over=bool(gathered.left or quorum.behind))
+
+    def _check(self, quorum: Quorum, base: Base, allow_gaps: bool) -> tuple[Report, Gathered]:
+        """Collect the backup as `quorum` selects it, and record the problems that it has."""
+        table_keys = self._folder.read_table_keys() if self._settings.tables else None
+        if self._settings.tables:
+            self._asked = table_keys or META_KEYS
         plan, cover = self._plan(quorum, base)
         gathered = gather(self._folder, quorum, plan, self._plain)
         report = self._report(quorum, plan, cover, gathered, base)
-        self._check_done(quorum, gathered)
-        if not self._allow_gaps:
-            self._problems.errors += uncovered_to_errors(cover.uncovered)
-        if self._problems.errors:
-            return self._refused(report)
-        return SealOutcome(self._publish(report, gathered, quorum, lock), ())
+        is_done = not (gathered.left or gathered.refused or cover.uncovered)
+        if not (is_done and all(each.is_final for each in gathered.used)):
+            self._check_applied(quorum)
+        if not self._problems.errors:
+            self._check_done(quorum, gathered)
+            if not allow_gaps:
+                self._problems.errors += uncovered_to_errors(cover.uncovered)
+        if self._settings.tables and table_keys is None:
+            self._problems.add(
+                "the tables that --filter selects are not backed up yet, because the stores need "
+                "TiDB's schemas first; run bkctl backup --part again for each store"
+            )
+            for state in quorum.states:
+                self._problems.remedies[state.store_id] = self._rerun_command(state)
+        return report, gathered
 
     def _states(self) -> list[PartState]:
         """Read the Raft state that each store recorded in this backup, and return the readable
@@ -183,9 +222,7 @@ class _Sealing:
             return f"it belongs to cluster {state.ident.cluster_id}, not {settings.cluster_id}"
         if before and state.ident.api_version != before[0].ident.api_version:
             return "its API version differs from that of the other stores"
-        # Use the earlier of the machine's clock and the storage's, which may report whole seconds.
-        pinned_ms = min(state.pinned_ms, self._folder.recorded_ms(state.store_id) + 1000)
-        if not is_end_ts_safely_past(settings.end_ts, pinned_ms, is_live=state.is_live):
+        if not was_taken_in_time(state, self._folder, settings.end_ts):
             return "it was backed up before --end-ts was safely past, so writes may be missing"
         return ""
 
@@ -235,7 +272,9 @@ class _Sealing:
         plan = plan_regions(regions, keys, None, is_raw=self._plain)
         if settings.kind == "incr":
             plan = since_base(plan, base.covered_keys, base.unchecked, self._plain)
-        cover = compute_coverage(plan, KeySet((settings.window,)), settings.start_ts, self._plain)
+        if settings.tables:
+            plan = limited_to(plan, self._asked, self._plain)
+        cover = compute_coverage(plan, self._asked, settings.start_ts, self._plain)
         return plan, cover
 
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
@@ -286,7 +325,8 @@ class _Sealing:
         return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
 
     def _first_run_command(self, store_id: int) -> str:
-        return run_first(store_id, self._settings.all, self._folder.storage.url, self._folder.name)
+        folder, options = self._folder, self._all[0].options if self._all else ()
+        return run_first(store_id, self._settings.all, folder.storage.url, folder.name, options)
 
     def _report(
         self,
@@ -315,7 +355,7 @@ class _Sealing:
         if quorum is None or plan is None or cover is None or gathered is None:
             return report
         planned = {brange.region.id for brange in plan.ranges}
-        covered = self._covered(quorum, plan, cover)
+        covered = self._covered(gathered, cover)
         report = structs.replace(
             report,
             ranges=RangeCounts(
@@ -325,7 +365,7 @@ class _Sealing:
                 len(plan.skipped) + len(gathered.unchanged),
             ),
             covered=covered,
-            complete_through=base.through.after(covered).least(KeySet((settings.window,))),
+            complete_through=base.through.after(covered).least(self._asked),
             uncovered=cover.uncovered,
             replicas=chosen_notes(plan, quorum.choices, quorum.states),
             minority=tuple(each for each in quorum.regions.minority if each in planned),
@@ -338,45 +378,52 @@ class _Sealing:
                 for gap in plan.gaps
             ),
             parts=gathered.notes,
+            notes=(
+                *describe_incremental(plan, base),
+                *describe_absent_stores(quorum.choices, [each.store_id for each in quorum.states]),
+            ),
         )
         return with_statistics(report, gathered.result)
 
-    def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
+    def _covered(self, gathered: Gathered, cover: Cover) -> tuple[CoveredKeys, ...]:
         """Return the backup's key ranges, each with the timestamp up to which it has every write.
 
         Each timestamp comes from the report of the store that backed up the range.
         """
         recovery_points = [(self._settings.end_ts, ALL_KEYS)]
-        wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]
-        views = group_by_store(wanted, len(quorum.states))
-        for state, ranges in zip(quorum.states, views, strict=True):
-            own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
-            recovery_points += self._recovery_points_of_store(state, own)
+        for store_id in sorted({each.store_id for each in gathered.used}):
+            own = [each for each in gathered.used if each.store_id == store_id]
+            recovery_points += self._recovery_points_of_store(store_id, own)
+        missing = (*gathered.left, *(brange for brange, _ in gathered.refused))
+        keys = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in missing)
+        recovery_points.append((0, keys))
         return RecoveryPoints.of(recovery_points).annotate(cover.covered)
 
     def _recovery_points_of_store(
-        self, state: PartState, own: KeySet
+        self, store_id: int, used: list[StoreCheckpoint]
     ) -> Iterator[tuple[int, KeySet]]:
         """Yield the timestamps up to which one store's backup has no missing writes, with their
         keys.
 
-        The timestamps come from the store's report. Only `own`, the keys taken from this store, are
-        included. Keys that the report omits get the timestamp 0, which means that nothing is
-        guaranteed.
+        The timestamps come from the store's report. Only `used`, the ranges taken from this store,
+        are included. Keys that the report omits, for example because the run was killed, get the
+        timestamp in their checkpoint. The timestamp 0 means that nothing is guaranteed.
         """
-        report = self._folder.read_report(state.store_id) if own else None
+        report, own = self._folder.read_report(store_id), _keys_of(used)
         by_time: dict[int, list[KeyRange]] = {}
         for each in (report and report.covered) or ():
             through = self._settings.end_ts if each.through is None else each.through
             by_time.setdefault(through, []).append(each.keys)
         for through, ranges in by_time.items():
             yield through, own & KeySet.of(ranges)
-        yield 0, own - KeySet.of(keys for ranges in by_time.values() for keys in ranges)
+        reported = KeySet.of(keys for ranges in by_time.values() for keys in ranges)
+        for point in {each.recovery_point for each in used}:
+            yield point, _keys_of(each for each in used if each.recovery_point == point) - reported
 
     def _unchanged(self, brange: BackupRange) -> Skipped:
         return Skipped(brange.region.id, f"{UNCHANGED} {format_ts(self._settings.start_ts)}")
 
-    def _refused(self, report: Report) -> SealOutcome:
+    def _refused(self, report: Report, *, can_take_over: bool = False) -> SealOutcome:
         status = "partial" if report.ranges.done else "failed"
         report = structs.replace(
             report,
@@ -385,7 +432,8 @@ class _Sealing:
             seconds=round(time.time() - self._started_at, 3),
         )
         remedies = self._problems.remedies
-        return SealOutcome(report, tuple(remedies[store_id] for store_id in sorted(remedies)))
+        commands = tuple(remedies[store_id] for store_id in sorted(remedies))
+        return SealOutcome(report, commands, can_take_over)
 
     def _publish(
         self, report: Report, gathered: Gathered, quorum: Quorum, lock: RepositoryLock
@@ -409,7 +457,7 @@ class _Sealing:
 
         def check() -> None:
             lock.check()
-            if self._folder.store_ids("state") != [state.store_id for state in quorum.states]:
+            if self._folder.store_ids("state") != [state.store_id for state in self._all]:
                 raise StorageError(
                     f"{self._folder.backup_dir.where}: another store joined the backup while it "
                     "was being sealed, so it was not finalized; run bkctl seal again"
@@ -425,62 +473,13 @@ class _Sealing:
         return report
 
 
+def _keys_of(used: Iterable[StoreCheckpoint]) -> KeySet:
+    return KeySet.of(KeyRange(each.record.start_key, each.record.end_key) for each in used)
+
+
 def _find_reported_error(report: Report | None, region_id: int) -> tuple[str, str]:
     """Return the kind and message of the error that a store's last run reported for a Region."""
     for error in report.errors if report is not None else ():
         if error.region_id == region_id and error.kind in KINDS:
             return error.kind, error.message
     return "other", ""
-
-
-_PLACE = "PATH"
-
-
-def build_part_command(
-    settings: Mapping[str, object], url: str, name: str, db: str = _PLACE
-) -> str:
-    """Return the `bkctl backup --part` command line for a backup that was
-    started with `settings`.
-    """
-    words = ["--db", db, "--region-map", "store", "--storage", url, "--name", name]
-    if settings.get("base"):
-        words.append("--incremental")
-    elif settings.get("start_ts"):
-        words += ["--start-ts", str(settings["start_ts"])]
-    words += ["--end-ts", str(settings.get("end_ts"))]
-    for option, setting in (("--start-key", "start_key"), ("--end-key", "end_key")):
-        words += [option, str(settings[setting])] if settings.get(setting) else []
-    if settings.get("mode") == "raw":
-        words += ["--raw", "--cf", str(settings.get("cf"))]
-    if (codec := settings.get("compression", "zstd")) != "zstd":
-        words += ["--compression", str(codec)]
-    if settings.get("compression_level") is not None:
-        words += ["--compression-level", str(settings["compression_level"])]
-    if (size := settings.get("sst_max_size")) != DEFAULT_SST_MAX_SIZE:
-        words += ["--sst-max-size", str(size)]
-    if settings.get("recovery"):
-        words += ["--recovery", str(settings["recovery"])]
-    if settings.get("allow-minority"):
-        words.append("--allow-minority")
-    if settings.get("schemas") is False:
-        words.append("--no-schemas")
-    if settings.get("crypter.method"):
-        words += ["--crypter.method", str(settings["crypter.method"]), "--crypter.key-file", "FILE"]
-    return f"bkctl backup --part {shlex.join(words)}"
-
-
-def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
-    """Return an instruction for the user to repeat a store's `bkctl backup --part` command.
-
-    It names the host and data directory that the store recorded in `state`.
-    """
-    command = build_part_command(settings, url, name, state.db or _PLACE)
-    return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"
-
-
-def run_first(store_id: int, settings: Mapping[str, object], url: str, name: str) -> str:
-    """Return an instruction for the user to run `bkctl backup --part` for a missing store.
-
-    The store's data directory is unknown, so the command has a placeholder for it.
-    """
-    return f"on the machine of store {store_id}: {build_part_command(settings, url, name)}"

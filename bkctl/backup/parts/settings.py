@@ -16,6 +16,7 @@ from bkctl.repository.backupmeta.names import PART_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.store.datadir.store_ident import has_plain_keys
 
+ROUND_SETTING = "open_until"
 _MAX_KEY = 32 << 10
 _Text = Annotated[str, Meta(max_length=1024)]
 
@@ -25,6 +26,8 @@ class PartSettings(Struct, frozen=True):
 
     - `start_key`, `end_key`: the key range to back up, as unencoded user keys.
     - `family`: the column family of a RawKV backup, and otherwise empty.
+    - `tables`: the values of `--filter`.
+    - `open_until`: until when stores can join a round, in Unix milliseconds; 0 if it is no round.
     - `all`: the complete mapping of settings, as the first store recorded it.
     """
 
@@ -38,6 +41,8 @@ class PartSettings(Struct, frozen=True):
     codec: _Text = field(name="compression")
     base: _Text = ""
     allow_minority: bool = field(default=False, name="allow-minority")
+    tables: tuple[str, ...] = field(default=(), name="filter")
+    open_until: Count = field(default=0, name=ROUND_SETTING)
     all: Mapping[str, Any] = {}
 
     @property
@@ -94,6 +99,19 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
             f"{backup_dir.where}: the backup's settings (backup.lock) are corrupt; back up the "
             "stores again with a different --name"
         ) from None
+
+
+def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
+    """Return the settings of a round, or None for any other backup and for a corrupt round."""
+    try:
+        claim = parts_folder.backup_dir.read_claim()
+        parsed = parse_claim(claim)
+        if claim is None or parsed is None or parsed.is_deleted:
+            return None
+        settings = settings_in(claim)
+        return _parse(settings) if ROUND_SETTING in settings else None
+    except (ValueError, CorruptionError):
+        return None
 
 
 def _parse(settings: dict[str, Any]) -> PartSettings:

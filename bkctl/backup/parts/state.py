@@ -3,7 +3,8 @@
     <backup>/parts/store-4.state
         SHA-256 of the rest, 64 hexadecimal digits | newline |
         {"format": 1, "store_id", "cluster_id", "api_version", "is_live", "pinned_at", "host", "db",
-         "settings", "regions": [{"id", "state", "role", "conf_ver", "version", "start_key",
+         "settings", "options",
+         "regions": [{"id", "state", "role", "conf_ver", "version", "start_key",
           "end_key", "voters", "outgoing", "peers", "applied", "applied_to", "commit", "last_index",
           "last_term", "term", "entries", "size", "completeness", "trouble", "merge_target",
           "decided"}...]}
@@ -53,6 +54,7 @@ class PartState(Struct, frozen=True):
       Region ID to the configuration version (conf_ver) for which this holds.
     - `pinned_ms`: the time of the store snapshot in Unix milliseconds, by the clock of `host`.
     - `settings`: a digest of the backup settings that the store used.
+    - `options`: the further command-line options that a repeated run on `host` needs.
     """
 
     ident: StoreIdent
@@ -63,6 +65,7 @@ class PartState(Struct, frozen=True):
     settings: str
     host: str = ""
     db: str = ""
+    options: tuple[str, ...] = ()
     by_region: Mapping[int, ReplicaStatus] = {}
 
     def __post_init__(self) -> None:
@@ -119,6 +122,7 @@ class PartState(Struct, frozen=True):
             "host": self.host[:_MAX_TEXT],
             "db": self.db[:_MAX_TEXT],
             "settings": self.settings,
+            "options": [word[:_MAX_TEXT] for word in self.options],
             "regions": [_region(each, self.decided) for each in self.replica_statuses],
         }
         data = json.dumps(document).encode()
@@ -155,6 +159,7 @@ class _StateDocument(Struct, frozen=True):
     db: _Text
     settings: _Text
     regions: tuple[_Region, ...]
+    options: tuple[_Text, ...] = ()
 
 
 def settings_digest(settings: object) -> str:
@@ -207,6 +212,7 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         document.settings,
         document.host,
         document.db,
+        document.options,
     )
 
 

@@ -34,17 +34,18 @@ _MAX_SHOWN = 20
 _MAX_REASONS = 3
 
 
-def log_ending(report: Report, *, salvages: bool = False) -> None:
+def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False) -> None:
     """Log the notes, warnings and errors of a backup that has ended.
 
     The JSON log also gets the complete backup report. `salvages` is true if the user specified
-    --skip-damaged.
+    --skip-damaged. `is_part` is true if `report` describes only one store's share of a backup.
     """
     from bkctl.ui.progress.json_progress import log_report
 
     for note in report.notes:
         log.info("notice", note)
-    if report.is_published and not (report.total_kvs or report.start_ts or report.mode == "raw"):
+    may_be_empty = is_part or report.start_ts or report.mode == "raw"
+    if report.is_published and not (report.total_kvs or may_be_empty):
         log.warning("empty", _EMPTY)
     if report.uncovered:
         _log_uncovered(report)
@@ -62,7 +63,11 @@ def log_ending(report: Report, *, salvages: bool = False) -> None:
     log_errors(report.errors)
     if any(error.kind == CorruptionError.kind for error in report.errors):
         log.info("notice", _NAME_HINT if salvages else _SALVAGE_HINT)
-    log_report(report)
+    if is_part and report.status == "ok":
+        message = f"{report.name}: store {report.store_id} has finished its share"
+        log.detail("part_finished", message, name=report.name, store_id=report.store_id)
+    else:
+        log_report(report)
 
 
 def log_errors(errors: Sequence[RangeError]) -> None:
@@ -99,7 +104,12 @@ def log_resumable(report: Report) -> None:
     """Tell the user that an incomplete backup can be continued with --resume.
 
     The hint is logged only if some key ranges are already backed up, and never in the JSON log.
+    It is omitted if a Raft quorum is missing, because the same command would fail again.
     """
+    from bkctl.regions.check import NOT_LEADER
+
+    if report.minority and any(error.kind == NOT_LEADER for error in report.errors):
+        return
     if not report.is_published and report.ranges.done and not log.is_json():
         log.info(
             "notice",

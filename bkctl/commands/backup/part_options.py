@@ -6,7 +6,6 @@ from typing import Annotated
 
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.time_range import Window
 from bkctl.errors import UsageError
 
 
@@ -21,9 +20,10 @@ class Parts(OptionGroup, frozen=True):
         option(
             "--part",
             help=(
-                "Back up only this machine's store, as part of a cluster backup that bkctl "
-                "seal finalizes. Use the same --name, --end-ts and other options on every "
-                "machine."
+                "Back up only this machine's store, as part of a cluster backup. Run the same "
+                "command on every machine: the stores agree on the name and end timestamp, and "
+                "the last one finalizes the backup. With an absolute --end-ts, finalize it with "
+                "bkctl seal."
             ),
         ),
     ] = False
@@ -35,23 +35,12 @@ class Parts(OptionGroup, frozen=True):
             help=(
                 "With --part, how long to wait for bkctl to run on the other stores' machines, "
                 "such as 30m. bkctl needs their Raft states to decide which store backs up each "
-                "Region."
+                "Region. Default: 5m, or no waiting with an absolute --end-ts."
             ),
         ),
     ] = None
 
-    def check(self, window: Window) -> None:
-        """Check that --part and --wait are used correctly, and raise UsageError if they are not.
-
-        --part requires an absolute --end-ts, and --wait requires --part.
-        """
-        if not self.part:
-            if self.wait is not None:
-                raise UsageError("--wait requires --part; add --part, or remove --wait")
-            return
-        if window.ends_by_clock:
-            raise UsageError(
-                "--part needs an --end-ts that is the same on all machines. Specify a TSO or an "
-                'absolute time. For example, the last full hour is --end-ts "$(date -u '
-                '+%Y-%m-%dT%H:00:00Z)"'
-            )
+    def check(self) -> None:
+        """Raise UsageError if --wait is used without --part."""
+        if not self.part and self.wait is not None:
+            raise UsageError("--wait requires --part; add --part, or remove --wait")

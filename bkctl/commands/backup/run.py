@@ -16,6 +16,7 @@ from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
+from bkctl.commands.backup.seal import exit_code_of_seal, report_outcome
 from bkctl.commands.framework.declare import ProgressMode, notify
 from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.backup_reporting import Watch
@@ -31,6 +32,7 @@ from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 
 _RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
+_ROUND_WAIT = "5m"
 
 
 class Reporting(Struct, frozen=True):
@@ -68,12 +70,15 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
         raise typer.Exit(_MINORITY)
 
 
-def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
+def run_part(
+    request: BackupRequest, wait: str | None, reporting: Reporting, *, in_round: bool
+) -> None:
     """Run `bkctl backup --part`: back up this machine's TiKV store, and print the result.
 
     The cluster's other stores are backed up by their own bkctl processes, usually on other
     machines. This function logs what the cluster backup still needs from them. `wait` is the value
-    of --wait, the longest time to wait for those processes.
+    of --wait, the longest time to wait for those processes. With `in_round`, the processes agree on
+    the end timestamp and seal the backup themselves.
     """
     from bkctl.backup.parts.part import take_store_backup
 
@@ -82,6 +87,9 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
             "--part does not support table names in keys; use table IDs in --start-key and "
             "--end-key, such as t100_r500"
         )
+    if in_round:
+        _run_round(request, Timeout(duration("--wait", wait or _ROUND_WAIT)), reporting)
+        return
     timeout = None if wait is None else Timeout(duration("--wait", wait))
     with _running("part of a backup", request, reporting) as (listener, stop):
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
@@ -92,7 +100,7 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
         _print_part_summary(report)
     for line in outcome.left:
         log.info("left", line)
-    log_ending(report)
+    log_ending(report, is_part=True)
     _end_if_unfinished(report, stop)
     if wait is not None and not outcome.is_elected:
         log.warning(
@@ -103,6 +111,40 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
             ),
         )
         raise typer.Exit(_RANGES_FAILED)
+
+
+def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -> None:
+    """Take part in a round, and print the result; exit with 0 only if the backup is sealed."""
+    from bkctl.backup.parts.run_round import take_round
+
+    with _running("part of a backup", request, reporting) as (listener, stop):
+        outcome = take_round(request, listener, timeout, stop.is_asked, notify)
+    if outcome.sealing is not None:
+        report = reporting.watch.report = outcome.sealing.report
+        report_outcome(outcome.sealing, as_json=reporting.as_json)
+    else:
+        assert outcome.sealed is not None
+        report = outcome.sealed
+        own = report if outcome.is_late or outcome.own is None else outcome.own.report
+        # Other stores have taken over whatever this store failed to back up.
+        own = reporting.watch.report = own if own.status == "ok" else report
+        reporting.watch.is_skipped = outcome.is_late
+        if reporting.as_json:
+            print_json({**own.to_json_dict(), "left": [], "sealed": True})
+        elif own is not report:
+            _print_part_summary(own, "and another store has sealed the backup")
+        if own is not report:
+            log_ending(own, is_part=True)
+        if outcome.is_late:
+            message = (
+                f"this store came too late for backup {report.name}, which the other stores "
+                "sealed without it; there is nothing left to do"
+            )
+            log.info("notice", message)
+        elif own is report:
+            log.info("notice", f"another store has sealed backup {report.name}")
+    if code := exit_code_of_seal(report):
+        raise typer.Exit(code)
 
 
 @contextlib.contextmanager
@@ -174,13 +216,14 @@ def _print_summary(report: Report) -> None:
             page.line(f"          {count} of abandoned transactions, which can no longer commit")
 
 
-def _print_part_summary(report: Report) -> None:
+def _print_part_summary(
+    report: Report, sealing: str = "not sealed yet (bkctl seal finalizes the backup)"
+) -> None:
 
     page, counts = Page.of_stdout(), report.ranges
     state = "finished" if report.status == "ok" else report.status
     page.line(
-        f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, not "
-        "sealed yet (bkctl seal finalizes the backup)"
+        f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, {sealing}"
     )
     page.line(f"  where   {report.storage}")
     page.line(_window_line(report))

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
+This command is needed only after bkctl backup --part with an absolute --end-ts. Without one, the
+stores seal the backup themselves.
+
 First run bkctl backup --part on each store's machine. All per-store backups must have the same
 cluster, time range and options. For each Region, seal selects a replica from the recorded Raft
 states, and checks that its store backed up the Region in that state. Files are verified by their
@@ -81,8 +84,8 @@ def seal(
                 wait_lock=wait_lock or 0,
             )
         watch.report = outcome.report
-        _report_outcome(outcome, as_json=output.json)
-        if code := _exit_code(outcome.report):
+        report_outcome(outcome, as_json=output.json)
+        if code := exit_code_of_seal(outcome.report):
             raise typer.Exit(code)
 
 
@@ -101,14 +104,16 @@ def _failed(name: str, started_at: float, error: BkctlError) -> Report:
     )
 
 
-def _exit_code(report: Report) -> int:
+def exit_code_of_seal(report: Report) -> int:
+    """Return the exit code for the report of an attempt to seal a backup."""
     if report.status != "ok":
         kinds = {error.kind for error in report.errors}
         return 4 if kinds == {"key_is_locked"} else 3
     return _MINORITY if report.minority else 0
 
 
-def _report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
+def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
+    """Print and log the result of an attempt to seal a backup."""
     report = outcome.report
     if as_json:
         print_json({**report.to_json_dict(), "remedies": list(outcome.remedies)})

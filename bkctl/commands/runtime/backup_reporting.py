@@ -54,7 +54,8 @@ class Watch:
     user's --on-success or --on-failure shell command.
 
     The bkctl command assigns its result to `report`. If it raises an error before doing so,
-    `failed(error)` is called to build the report.
+    `failed(error)` is called to build the report. A run that had nothing to do sets `is_skipped`,
+    and is then not reported.
     """
 
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
@@ -62,6 +63,7 @@ class Watch:
         self._metrics: RunMetrics | TaskMetrics | None = None
         self.report: Report | CommandOutcome | None = None
         self.failed = failed
+        self.is_skipped = False
 
     def listener(self, display: Listener) -> Listener:
         """Return a progress listener that updates `display` and, if requested, the metrics."""
@@ -97,7 +99,7 @@ class Watch:
         """
         hooks, code = self._watchers.hooks, exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
-        if self._metrics is None and not hook[1]:
+        if self.is_skipped or (self._metrics is None and not hook[1]):
             return
         report = self.report or self.failed(as_bkctl_error(error))
         try:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import stat
-import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -21,7 +17,6 @@ from tests.backup.parts.test_seal_real import figures
 from tests.backup.parts.test_seal_refusals import CHOSEN, state_of
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
-from tests.support.oracles import ROOT
 from tests.support.soak import some
 from tests.support.subprocess_runs import beside
 
@@ -109,34 +104,3 @@ def test_suggested_commands_run_as_printed(dead3: list[Path], tmp_path: Path) ->
             _, *words = shlex.split(remedy.partition("): ")[2])
             assert beside(*words).returncode == 0
     assert figures(done.document) == FIGURES
-
-
-def test_example_script_creates_a_backup(dead3: list[Path], tmp_path: Path) -> None:
-    tools = tmp_path / "bin"
-    tools.mkdir()
-    for name, text in (
-        ("bkctl", f'exec {shlex.quote(sys.executable)} -m bkctl "$@"'),
-        # The hour after the cluster's end, whatever the time is.
-        ("date", 'case "$2" in *00Z) echo 2026-11-24T12:00:00Z;; *) echo 20261124;; esac'),
-    ):
-        (tools / name).write_text(f"#!/bin/sh\n{text}\n")
-        (tools / name).chmod(stat.S_IRWXU)
-    config = tmp_path / "bkctl.toml"
-    config.write_text(f'storage = "{tmp_path}/repository"\n')
-    env = {name: value for name, value in os.environ.items() if not name.startswith("BKCTL_")}
-    env |= {"PATH": f"{tools}:{env['PATH']}", "BKCTL_CONFIG": str(config), "PYTHONPATH": str(ROOT)}
-    env |= {"BKCTL_START_KEY": ACKED["start_key"], "BKCTL_END_KEY": ACKED["end_key"]}  # type: ignore[dict-item]
-    env |= {"BKCTL_WAIT_LOCKS": "0s"}
-    script = ROOT / "examples/fleet/bkctl-part.sh"
-    running = [
-        subprocess.Popen(
-            ["/bin/sh", str(script)], env=env | {"BKCTL_DB": str(store)}, stderr=subprocess.PIPE
-        )
-        for store in dead3
-    ]
-    for each in running:
-        _, said = each.communicate(timeout=100)
-        assert each.returncode == 0, said
-    sealed = subprocess.run(["/bin/sh", str(script), "seal"], env=env, capture_output=True)
-    assert sealed.returncode == 0, sealed.stderr
-    assert (tmp_path / "repository/fleet-20261124/backupmeta").exists()

@@ -322,8 +322,6 @@ def test_other_commands_treat_an_unsealed_backup_as_incomplete(taken: Fleet) -> 
 @pytest.mark.parametrize(
     ("options", "what"),
     [
-        (("--end-ts", "now"), "--part needs an --end-ts that is the same on all machines"),
-        (("--end-ts", "-5m"), "--part needs an --end-ts that is the same on all machines"),
         (("--end-ts", (int(time.time()) + 3600) * 1000 << 18), "is in the future"),
         (("--resume",), "remove --resume"),
         (("--region-map", "none"), "specify --region-map store"),

@@ -1,0 +1,114 @@
+"""Decide which checkpoints of the per-store backups are valid, and which of them to use.
+
+A checkpoint's `as_of` starts with the Raft state of the replica that it was read from. It is valid
+in two cases:
+
+- It is final: a Raft quorum of a running cluster selected the replica after the end timestamp, so
+  the replica had every write of the backup. Nothing that happens later changes that. `as_of` then
+  ends with `_FINAL` and the recovery point of the range.
+- The replica is identical to the one that is selected now (`Quorum.accepts`).
+
+The checkpoints of an offline cluster are never final. Its unacknowledged writes differ between sets
+of replicas, so ranges from different sets could contain half of a transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec import Struct
+
+from bkctl.backup.finalize.resume import filter_valid_checkpoints
+from bkctl.backup.model.range_progress import Span, find_containing_range, finished_span
+from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.parts.quorum import Quorum, is_from_store
+from bkctl.backup.parts.range_union import select_disjoint
+from bkctl.backup.parts.state import AsOf
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+
+_STATE_SIZE = 5
+_FINAL = 1
+
+
+class StoreCheckpoint(Struct, frozen=True):
+    """A finished key range, with the store that backed it up or skipped it as unchanged."""
+
+    store_id: int
+    record: FinishedRange
+    span: Span
+    is_skipped: bool = False
+
+    @property
+    def is_presumed(self) -> bool:
+        """Whether the range depends on an inferred transaction outcome."""
+        return any(lock.is_presumed for lock in self.record.decided_locks)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the range stays valid whichever replicas are selected later."""
+        return self.record.as_of[_STATE_SIZE:-1] == (_FINAL,) and not self.is_presumed
+
+    @property
+    def recovery_point(self) -> int:
+        """The timestamp up to which the checkpoint alone shows that no write is missing."""
+        return self.record.as_of[-1] if self.is_final else 0
+
+
+def as_final(state: AsOf, recovery_point: int) -> AsOf:
+    """Return the `as_of` of a final checkpoint of a replica that is in the Raft state `state`."""
+    return (*state, _FINAL, recovery_point)
+
+
+def read_finished(
+    folder: PartsFolder,
+    quorum: Quorum,
+    ranges: Sequence[BackupRange],
+    has_plain_keys: bool,
+    must_verify: Callable[[StoreCheckpoint], bool] = lambda checkpoint: True,
+) -> list[StoreCheckpoint]:
+    """Return the valid checkpoints to use from all stores, in key order and without overlaps.
+
+    `ranges` is the plan of the entire cluster. The files of a checkpoint are verified by their
+    hashes if `must_verify` returns true for it.
+    """
+    found = [
+        StoreCheckpoint(store_id, record, finished_span(record, has_plain_keys), is_skipped)
+        for store_id in folder.store_ids("state")
+        for is_skipped, read in ((False, folder.records), (True, folder.unchanged))
+        for record in read(store_id)
+        if is_from_store(record, store_id) and not (is_skipped and record.files)
+    ]
+    valid = valid_checkpoints(found, quorum, ranges)
+    intact: set[int] = set()
+    while True:
+        used = without_overlaps(valid)
+        unknown = [
+            each.record for each in used if id(each.record) not in intact and must_verify(each)
+        ]
+        intact.update(map(id, filter_valid_checkpoints(folder.backup_dir, unknown)))
+        damaged = set(map(id, unknown)) - intact
+        if not damaged:
+            return used
+        valid = [each for each in valid if id(each.record) not in damaged]
+
+
+def valid_checkpoints(
+    found: Iterable[StoreCheckpoint], quorum: Quorum, ranges: Sequence[BackupRange]
+) -> list[StoreCheckpoint]:
+    """Return those of the checkpoints `found` that are valid for the cluster's plan `ranges`."""
+
+    def is_current(checkpoint: StoreCheckpoint) -> bool:
+        planned = find_containing_range(checkpoint.span, ranges)
+        return planned is not None and quorum.accepts(checkpoint.record, planned.region.id)
+
+    judged = [(each, is_current(each)) for each in found if each.span[0] < each.span[1]]
+    # An inferred outcome holds only among the replicas that it was inferred from.
+    may_mix = not any(current and each.is_presumed for each, current in judged)
+    valid = [each for each, current in judged if current or (may_mix and each.is_final)]
+    return sorted(valid, key=lambda each: not each.is_final)
+
+
+def without_overlaps(checkpoints: Sequence[StoreCheckpoint]) -> list[StoreCheckpoint]:
+    """Return the checkpoints that together cover the most keys exactly once, in key order."""
+    return [checkpoints[n] for n in select_disjoint([each.span for each in checkpoints])]

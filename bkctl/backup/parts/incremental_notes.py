@@ -1,0 +1,29 @@
+"""Describe how a `--part` backup finds the changes since its base backup."""
+
+from __future__ import annotations
+
+from bkctl.backup.incremental.base_selection import Base
+from bkctl.regions.plan import Plan
+
+
+def describe_incremental(plan: Plan, base: Base) -> tuple[str, ...]:
+    """Return notes that say how many ranges are compared, read by timestamp or taken in full."""
+    if not base.start_ts:
+        return ()
+    ranges = (*plan.ranges, *plan.unchanged)
+    in_full = sum(brange.takes_all for brange in ranges)
+    compared = sum(brange.is_compared for brange in ranges)
+    ways = (
+        (
+            compared,
+            f"compared with {base.name} (the base backup) to find the changes, as per-store "
+            "backups cannot tell what was written to the stores since then",
+        ),
+        (len(ranges) - in_full - compared, "searched for changes by commit timestamp"),
+        (in_full, f"backed up in full, because base backup {base.name} lacks those keys"),
+    )
+    return tuple(
+        f"{'1 range is' if count == 1 else f'{count} ranges are'} {way}"
+        for count, way in ways
+        if count
+    )

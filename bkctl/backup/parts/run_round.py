@@ -1,0 +1,227 @@
+"""Take part in a round from start to end: join it, back up the store's share, and seal it.
+
+1. join      the open round, or open one (`bkctl.backup.parts.open_round`)
+2. back up   this store's share, once the end timestamp is safely past
+3. wait      until no store is working, and all stores have come or the timeout has expired
+4. seal      the backup, unless another store has
+5. take over the ranges that other stores left unfinished, and return to step 3
+
+A store that comes too late opens a round that nobody joins. It then withdraws that round.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.lock_retry import Timeout, pause_for
+from bkctl.backup.finalize.absent_stores import describe_absent_stores
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.parts.open_round import Round, find_rounds, open_round
+from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_shared, take_share
+from bkctl.backup.parts.quorum import Quorum
+from bkctl.backup.parts.register import CLOCK_SKEW_MS
+from bkctl.backup.parts.seal import SealOutcome, seal
+from bkctl.codec.tso import physical_ms
+from bkctl.errors import BkctlError, CancelledError, RepositoryLockedError
+from bkctl.process.events import Listener
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.locking.lock import repository_lock
+
+_POLL_SECONDS = 1.0
+_LOCK_SECONDS = 600.0
+"""The least time to wait for a lock, which the other stores hold while they join or seal."""
+_TAKEOVERS = 2
+_IDLE_SECONDS = 30.0
+"""How long the other stores get to start a takeover before this store gives up."""
+_RECENT_MS = 3_600_000
+"""How long after a round has closed a store still counts as late for it."""
+
+
+class RoundOutcome(Struct, frozen=True):
+    """How a round ended for one store.
+
+    - `own`: the result of the store's share, or None if another store sealed the backup first.
+    - `sealing`: the result of this store's last attempt to seal, if that ended the round.
+    - `sealed`: the report of the backup, if another store sealed it.
+    - `is_late`: whether `sealed` is an earlier round that this store came too late for.
+    """
+
+    own: PartOutcome | None
+    sealing: SealOutcome | None = None
+    sealed: Report | None = None
+    is_late: bool = False
+
+
+def take_round(
+    request: BackupRequest,
+    listener: Listener,
+    timeout: Timeout,
+    is_cancelled: Callable[[], bool] = lambda: False,
+    notify: Callable[[str], None] = lambda message: None,
+) -> RoundOutcome:
+    """Back up one store in a round, and return when the round is sealed or cannot be sealed.
+
+    `timeout` limits the wait for the other stores. Raise the same errors as `take_store_backup`.
+    """
+    check_request(request, in_round=True)
+    request = replace(request, wait_lock=max(request.wait_lock, _LOCK_SECONDS))
+    with request.gc_hold or contextlib.nullcontext(), open_shared(request, listener) as storage:
+        joined = open_round(request, storage, timeout.seconds, is_cancelled)
+        member = _Member(joined, listener, timeout, is_cancelled, notify)
+        outcome = member.run()
+        if request.gc_hold is not None and joined.folder.backup_dir.is_complete():
+            request.gc_hold.move_on()
+        return outcome
+
+
+class _Member:
+    """One store's work in a round that it has joined."""
+
+    def __init__(
+        self,
+        joined: Round,
+        listener: Listener,
+        timeout: Timeout,
+        is_cancelled: Callable[[], bool],
+        notify: Callable[[str], None],
+    ) -> None:
+        self._round, self._request, self._folder = joined, joined.request, joined.folder
+        self._listener, self._timeout = listener, timeout
+        self._is_cancelled, self._notify = is_cancelled, notify
+        self._own: PartOutcome | None = None
+
+    def run(self) -> RoundOutcome:
+        """Back up the store's share and see the round through."""
+        # The extra second is for storage services, which report times in whole seconds.
+        margin_ms = 1000 + (CLOCK_SKEW_MS if self._round.is_live else 0)
+        self._pause((physical_ms(self._request.scope.end_ts) + margin_ms) / 1000 - time.time())
+        try:
+            return self._finish(self._timeout.clock() + self._timeout.seconds)
+        except CancelledError:
+            raise
+        except BkctlError:
+            # Sealing removes the files that this store was about to read, and admits no more runs.
+            if not self._folder.backup_dir.is_complete():
+                raise
+            return self._sealed_elsewhere()
+
+    def _finish(self, deadline: float) -> RoundOutcome:
+        clock = self._timeout.clock
+        self._own = self._take(Attempt(self._timeout, in_round=True))
+        takeovers, active_at = 0, clock()
+        refusal: SealOutcome | None = None
+        seen: object = None
+        while not self._folder.backup_dir.is_complete():
+            if self._folder.is_busy():
+                active_at = clock()
+            elif (is_complete := self._have_all_come()) or clock() >= deadline:
+                if not is_complete and (earlier := self._withdraw_if_late()) is not None:
+                    return RoundOutcome(self._own, sealed=earlier, is_late=True)
+                if refusal is None or seen != self._folder.signature(0):
+                    seen, refusal = self._folder.signature(0), self._seal(active_at)
+                if refusal is not None and refusal.report.is_published:
+                    return RoundOutcome(self._own, refusal)
+                if refusal is not None and refusal.can_take_over and takeovers < _TAKEOVERS:
+                    self._notify(
+                        f"backup {self._folder.name} has unfinished key ranges, and no store is "
+                        "working on them; this store takes them over from a new snapshot"
+                    )
+                    # The locks have been waited for once, which is all that --wait-locks allows.
+                    waits = self._request.wait_locks if not takeovers else None
+                    self._request = replace(self._request, wait_locks=waits)
+                    self._own = self._take(Attempt(None, in_round=True, takes_over=True))
+                    takeovers, active_at, refusal = takeovers + 1, clock(), None
+                    continue
+                if refusal is not None and (
+                    len(self._folder.store_ids("state")) == 1
+                    or clock() >= active_at + min(_IDLE_SECONDS, self._timeout.seconds)
+                ):
+                    return RoundOutcome(self._own, refusal)
+            self._pause(_POLL_SECONDS)
+        return self._sealed_elsewhere()
+
+    def _take(self, attempt: Attempt) -> PartOutcome:
+        outcome = take_share(
+            self._request, self._listener, self._is_cancelled, self._notify, attempt
+        )
+        if outcome.report.status == "cancelled":
+            raise CancelledError(0)
+        return outcome
+
+    def _seal(self, active_at: float) -> SealOutcome | None:
+        """Try to seal the backup; return None if another run holds a lock that this needs."""
+        folder, request = self._folder, self._request
+        try:
+            return seal(
+                folder.storage, folder.name, allow_gaps=request.allow_gaps, notify=self._notify
+            )
+        except RepositoryLockedError:
+            if self._timeout.clock() >= active_at + request.wait_lock and not folder.is_busy():
+                raise
+            return None
+
+    def _have_all_come(self) -> bool:
+        found = map(self._folder.read_state, self._folder.store_ids("state"))
+        quorum = Quorum.of(filter(None, found), allow_minority=self._request.allow_minority)
+        return not describe_absent_stores(quorum.choices, [s.store_id for s in quorum.states])
+
+    def _withdraw_if_late(self) -> Report | None:
+        """Delete this round if a recent one was sealed without its stores, and return that report.
+
+        A round that has a Raft quorum for every Region is a backup in its own right, and stays.
+        """
+        folder, storage = self._folder, self._folder.storage
+        store_ids = {self._round.ident.store_id, *folder.store_ids("state")}
+        states = list(filter(None, map(folder.read_state, store_ids)))
+        if states and not Quorum.of(states, allow_minority=False).missing():
+            return None
+        since_ms = time.time() * 1000 - self._timeout.seconds * 1000 - _RECENT_MS
+        for other, settings in find_rounds(storage, self._request, self._round.ident):
+            if other.name == folder.name or settings.open_until < since_ms:
+                continue
+            idle_until = self._timeout.clock() + min(_IDLE_SECONDS, self._timeout.seconds)
+            while not other.backup_dir.is_complete() and self._timeout.clock() < idle_until:
+                if other.is_busy():
+                    idle_until = self._timeout.clock() + _IDLE_SECONDS
+                self._pause(_POLL_SECONDS)
+            report = other.backup_dir.read_report() if other.backup_dir.is_complete() else None
+            if report is not None and store_ids.isdisjoint(p.store_id for p in report.parts):
+                return report if self._delete(store_ids) else None
+        return None
+
+    def _delete(self, store_ids: set[int]) -> bool:
+        """Delete this round, unless a store other than `store_ids` has joined it."""
+        folder = self._folder
+        with repository_lock(
+            folder.storage,
+            "backup --part",
+            wait=self._request.wait_lock,
+            is_cancelled=self._is_cancelled,
+        ):
+            if folder.backup_dir.is_complete() or not store_ids.issuperset(
+                folder.store_ids("state", "lock")
+            ):
+                return False
+            if folder.backup_dir.read_claim() is not None:
+                folder.clear(())
+                folder.backup_dir.delete()
+        return True
+
+    def _sealed_elsewhere(self) -> RoundOutcome:
+        report = self._folder.backup_dir.read_report()
+        if report is None:
+            raise BkctlError(
+                f"{self._folder.backup_dir.where} was sealed by another store, but has no "
+                "report.json; check the backup with bkctl verify"
+            )
+        return RoundOutcome(self._own, sealed=report)
+
+    def _pause(self, seconds: float) -> None:
+        pause_for(seconds, self._timeout, self._is_cancelled)
+        if self._is_cancelled():
+            raise CancelledError(0)

@@ -1,0 +1,89 @@
+"""Test rounds, in which the stores agree on the end timestamp and seal the backup themselves."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+
+from bkctl.backup.parts import register, run_round
+from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.plan import tidb_safe_point
+from bkctl.errors import CancelledError
+from bkctl.storage.url import open_storage, parse_storage
+from tests.backup.parts.commands import Fleet
+from tests.backup.parts.conftest import ACKED, END_TS
+from tests.support.console import Outcome, bkctl
+
+pytestmark = pytest.mark.thorough
+
+CRONTAB = Path(__file__).parents[3] / "examples/fleet/crontab"
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_round, "pause_for", lambda *_: None)
+
+
+def part(store: Path, storage: Path, wait: str, *more: object) -> Outcome:
+    """Run the example's cron line on a stopped store."""
+    words = shlex.split(CRONTAB.read_text().splitlines()[-1])
+    words = words[words.index("backup") : words.index("--db")]
+    keys = "--start-key", ACKED["start_key"], "--end-key", ACKED["end_key"]
+    return bkctl(*words, "--db", store, "--storage", storage, "--wait", wait, *keys, *more)
+
+
+def test_round_is_taken_over_and_a_late_store_withdraws(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def die(*_: object) -> None:
+        raise CancelledError(0)
+
+    storage, told = tmp_path / "repository", tmp_path / "told"
+    for store in dead3[:2]:
+        # The store opens or joins the round, and dies after recording its state.
+        with monkeypatch.context() as patch:
+            patch.setattr(register.Joining, "joined", die)
+            patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
+            assert part(store, storage, "1h").code > 128
+    done = part(dead3[0], storage, "0s", "--json", "--on-success", f"cat > {told}")
+    assert done.code == 0, done.stderr
+    assert [each["store_id"] for each in json.loads(told.read_text())["parts"]] == [2, 3]
+    assert "store 1 was not read" in done.stderr
+    told.unlink()
+    late = part(dead3[2], storage, "0s", "--on-success", f"cat > {told}")
+    assert (late.code, "came too late" in late.stderr, told.exists()) == (0, True, False), (
+        late.stderr
+    )
+    assert [path.parent.name for path in storage.glob("*/backup.lock")] == [done.document["name"]]
+
+
+def test_store_alone_fails_and_its_stale_round_is_not_joined(
+    dead3: list[Path], tmp_path: Path
+) -> None:
+    runs = [part(store, tmp_path / "repository", "0s", "--json") for store in dead3[:2]]
+    assert [each.code for each in runs] == [3, 3], runs[1].stderr
+    assert runs[0].document["name"] != runs[1].document["name"]
+
+
+def test_remedy_keeps_the_options_of_the_host(dead3: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(dead3, tmp_path / "repository", resolve_locks=True, wait_locks="1m", **ACKED)
+    done = fleet.part(0, "--wait", "0s", "--log-format", "json")
+    assert '"published"' not in done.stderr
+    for remedy in fleet.seal().document["remedies"]:
+        assert "--resolve-locks --wait-locks 60s --wait 0s" in remedy
+
+
+def test_seal_says_once_that_gc_has_passed(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet.parts(1)
+    monkeypatch.setattr(tidb_safe_point, "fallback_safe_point", lambda *_: END_TS + 1)
+    assert fleet.part(0).code == 2
+    (error,) = fleet.seal().document["errors"]
+    assert "GC has passed the end timestamp" in error["message"]
+    with open_storage(parse_storage(str(fleet.storage))) as storage:
+        assert not PartsFolder(storage, fleet.name).is_busy()
