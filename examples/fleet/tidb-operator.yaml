@@ -1,0 +1,153 @@
+# A nightly backup of a TiDB Operator cluster named "basic" with three TiKV pods.
+# There is one CronJob for each pod. They run the same command, and differ only in the pod's number.
+# Change the namespace, cluster name, image and bucket, and add a CronJob when you add a store.
+# The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: bkctl-tikv-0
+  namespace: tidb-cluster
+spec:
+  schedule: "5 1 * * *"
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  startingDeadlineSeconds: 240
+  jobTemplate:
+    spec:
+      # The other stores take over the work of a job that fails.
+      backoffLimit: 0
+      activeDeadlineSeconds: 21600
+      template:
+        spec:
+          restartPolicy: Never
+          terminationGracePeriodSeconds: 120
+          # A ReadWriteOnce volume can only be mounted on the node where TiKV runs.
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      statefulset.kubernetes.io/pod-name: basic-tikv-0
+          securityContext:
+            # The user that TiKV runs as, or one of a group that may read its files.
+            runAsUser: 1000
+            runAsGroup: 1000
+          containers:
+            - name: bkctl
+              image: registry.example.com/bkctl:0.4.0
+              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
+              envFrom:
+                - secretRef: {name: bkctl-s3}
+              resources:
+                requests: {cpu: "1", memory: 512Mi}
+                limits: {memory: 2Gi}
+              volumeMounts:
+                - {name: store, mountPath: /var/lib/tikv, readOnly: true}
+                - {name: work, mountPath: /work}
+          volumes:
+            - name: store
+              persistentVolumeClaim: {claimName: tikv-basic-tikv-0, readOnly: true}
+            - name: work
+              emptyDir: {sizeLimit: 20Gi}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: bkctl-tikv-1
+  namespace: tidb-cluster
+spec:
+  schedule: "5 1 * * *"
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  startingDeadlineSeconds: 240
+  jobTemplate:
+    spec:
+      # The other stores take over the work of a job that fails.
+      backoffLimit: 0
+      activeDeadlineSeconds: 21600
+      template:
+        spec:
+          restartPolicy: Never
+          terminationGracePeriodSeconds: 120
+          # A ReadWriteOnce volume can only be mounted on the node where TiKV runs.
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      statefulset.kubernetes.io/pod-name: basic-tikv-1
+          securityContext:
+            # The user that TiKV runs as, or one of a group that may read its files.
+            runAsUser: 1000
+            runAsGroup: 1000
+          containers:
+            - name: bkctl
+              image: registry.example.com/bkctl:0.4.0
+              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
+              envFrom:
+                - secretRef: {name: bkctl-s3}
+              resources:
+                requests: {cpu: "1", memory: 512Mi}
+                limits: {memory: 2Gi}
+              volumeMounts:
+                - {name: store, mountPath: /var/lib/tikv, readOnly: true}
+                - {name: work, mountPath: /work}
+          volumes:
+            - name: store
+              persistentVolumeClaim: {claimName: tikv-basic-tikv-1, readOnly: true}
+            - name: work
+              emptyDir: {sizeLimit: 20Gi}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: bkctl-tikv-2
+  namespace: tidb-cluster
+spec:
+  schedule: "5 1 * * *"
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  startingDeadlineSeconds: 240
+  jobTemplate:
+    spec:
+      # The other stores take over the work of a job that fails.
+      backoffLimit: 0
+      activeDeadlineSeconds: 21600
+      template:
+        spec:
+          restartPolicy: Never
+          terminationGracePeriodSeconds: 120
+          # A ReadWriteOnce volume can only be mounted on the node where TiKV runs.
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      statefulset.kubernetes.io/pod-name: basic-tikv-2
+          securityContext:
+            # The user that TiKV runs as, or one of a group that may read its files.
+            runAsUser: 1000
+            runAsGroup: 1000
+          containers:
+            - name: bkctl
+              image: registry.example.com/bkctl:0.4.0
+              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
+              envFrom:
+                - secretRef: {name: bkctl-s3}
+              resources:
+                requests: {cpu: "1", memory: 512Mi}
+                limits: {memory: 2Gi}
+              volumeMounts:
+                - {name: store, mountPath: /var/lib/tikv, readOnly: true}
+                - {name: work, mountPath: /work}
+          volumes:
+            - name: store
+              persistentVolumeClaim: {claimName: tikv-basic-tikv-2, readOnly: true}
+            - name: work
+              emptyDir: {sizeLimit: 20Gi}
