@@ -67,14 +67,14 @@ def read_finished(
     has_plain_keys: bool,
     must_verify: Callable[[StoreCheckpoint], bool] = lambda checkpoint: True,
 ) -> list[StoreCheckpoint]:
-    """Return the valid checkpoints to use from all stores, in key order and without overlaps.
+    """Return the valid checkpoints to use from the stores of `quorum`, in key order.
 
-    `ranges` is the plan of the entire cluster. The files of a checkpoint are verified by their
-    hashes if `must_verify` returns true for it.
+    They do not overlap. `ranges` is the plan of the entire cluster. The files of a checkpoint are
+    verified by their hashes if `must_verify` returns true for it.
     """
     found = [
         StoreCheckpoint(store_id, record, finished_span(record, has_plain_keys), is_skipped)
-        for store_id in folder.store_ids("state")
+        for store_id in (state.store_id for state in quorum.states)
         for is_skipped, read in ((False, folder.records), (True, folder.unchanged))
         for record in read(store_id)
         if is_from_store(record, store_id) and not (is_skipped and record.files)

@@ -229,7 +229,8 @@ def _take(
             keys = None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
             read, claimed, result = _run(job, part, keys, attempt, context)
             is_elected = quorum.is_elected_for(store_id)
-            if keys is META_KEYS and is_elected and not (result.failures or result.cancelled):
+            may_go_on = is_elected or attempt.takes_over
+            if keys is META_KEYS and may_go_on and not (result.failures or result.cancelled):
                 keys = _wait_for_table_keys(job, part, waiting)
                 if keys is not None:
                     whole = structs.replace(attempt, only=None)

@@ -7,14 +7,17 @@ import shlex
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from bkctl.backup.parts import register, run_round
 from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.plan import tidb_safe_point
 from bkctl.errors import CancelledError
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
 from tests.support.console import Outcome, bkctl
 
 pytestmark = pytest.mark.thorough
@@ -47,7 +50,7 @@ def test_round_is_taken_over_and_a_late_store_withdraws(
         with monkeypatch.context() as patch:
             patch.setattr(register.Joining, "joined", die)
             patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
-            assert part(store, storage, "1h").code > 128
+            assert part(store, storage, "1h").code >= 128
     done = part(dead3[0], storage, "0s", "--json", "--on-success", f"cat > {told}")
     assert done.code == 0, done.stderr
     assert [each["store_id"] for each in json.loads(told.read_text())["parts"]] == [2, 3]
@@ -87,3 +90,19 @@ def test_seal_says_once_that_gc_has_passed(
     assert "GC has passed the end timestamp" in error["message"]
     with open_storage(parse_storage(str(fleet.storage))) as storage:
         assert not PartsFolder(storage, fleet.name).is_busy()
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_late_store_with_a_newer_log_does_not_undo_finished_ranges(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_offline: bool
+) -> None:
+    monkeypatch.setattr(Quorum, "is_dead", is_offline)
+    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet.parts(1, 0, 2)
+    newer = [
+        replace(each, last_term=each.last_term + 1) for each in state_of(fleet, 1).replica_statuses
+    ]
+    rewrite(fleet, 1, replica_statuses=tuple(newer))
+    sealed(fleet)
+    report = json.loads((fleet.folder / "report.json").read_text())
+    assert len(report["parts"]) == (2 if is_offline else 3)
