@@ -73,7 +73,7 @@ def backup(*, options: BackupOptions) -> None:
         from bkctl.commands.backup.run import Reporting, run_backup, run_part
         from bkctl.storage.url import load_backend
 
-        parts.check(options.window)
+        parts.check()
         options.window.check()
         options.window.warn_of_future()
         options, remote = _with_remote_stores(options)
@@ -87,7 +87,7 @@ def backup(*, options: BackupOptions) -> None:
                     "--part backs up a store on this machine and cannot be used with --executor; "
                     "remove --executor"
                 )
-            run_part(request, parts.wait, reporting)
+            run_part(request, parts.wait, reporting, in_round=options.window.ends_by_clock)
             return
         with executor_for(remote, request, jobs) as workers:
             run_backup(request, workers, reporting)
