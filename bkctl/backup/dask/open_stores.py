@@ -19,6 +19,7 @@ from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import Each, Election
+from bkctl.cluster.spread import spread_over_stores
 from bkctl.cluster.stores import Stores, no_raft_log
 from bkctl.errors import (
     BkctlError,
@@ -191,7 +192,9 @@ def _find_workers(
 def _elect(sources: Sequence[RemoteSource], each: Each, minority: bool) -> dict[int, Choice] | None:
     without_log = [source for source in sources if not source.has_log]
     if not without_log:
-        return Election(sources, allow_minority=minority, each=each).hold()
+        choices = Election(sources, allow_minority=minority, each=each).hold()
+        surveys = [source.replica_statuses for source in sources]
+        return spread_over_stores(choices, surveys, [source.ident.store_id for source in sources])
     for source in sources:
         source.finish()
     if len(sources) > 1:

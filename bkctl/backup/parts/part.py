@@ -24,6 +24,7 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, OnlineCluster, end_locks
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.backup.finalize.recovery_point import with_recovery_points
+from bkctl.backup.finalize.settled_regions import running_quorums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.backup.model.range_progress import (
@@ -224,6 +225,9 @@ def _take(
                 started_at,
                 records=records_of(store_id),
                 home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
+                running_quorums=running_quorums(
+                    quorum.choices, {state.store_id for state in quorum.states if state.is_live}
+                ),
             )
             context = RunContext(executor, listener, is_cancelled, notify)
             keys = None if request.tables is None else parts_folder.read_table_keys() or META_KEYS

@@ -17,9 +17,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.parts.state import PartState
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
-from bkctl.cluster.replica_choice import Choice, ReplicaCandidate, choose
+from bkctl.cluster.replica_choice import Choice, choose
+from bkctl.cluster.spread import spread_over_stores
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.catalog.file_stats import parse_origin
 
@@ -54,37 +54,7 @@ class Quorum(Struct, frozen=True, dict=True):
         surveys = [state.replica_statuses for state in self.states]
         ids = [state.store_id for state in self.states]
         found = choose(surveys, ids, allow_minority=self.allow_minority)
-        return {region_id: self._spread(choice) for region_id, choice in found.items()}
-
-    def _spread(self, choice: Choice) -> Choice:
-        """Choose one of a Region's identical replicas to back up.
-
-        The choice depends on the Region ID, which spreads the work evenly over the stores. It is
-        made by rendezvous hashing: a store that is selected among all stores is also selected among
-        any subset that contains it, so it does not matter which other stores it has seen.
-        """
-        best = choice.best
-        if best is None or choice.unfit or best.number not in choice.decided:
-            return choice
-
-        def log_and_epoch(status: ReplicaStatus) -> tuple[int, ...]:
-            # How far a log is applied is left out, because all of these stores apply all of it.
-            return status.last_term, status.last_index, status.conf_ver, status.version
-
-        alike = [
-            ReplicaCandidate(number, replica_status)
-            for number in choice.decided
-            if (replica_status := self.states[number].by_region[choice.region_id]).has_data
-            and log_and_epoch(replica_status) == log_and_epoch(best.replica_status)
-            and (replica_status.state, replica_status.trouble) == (best.replica_status.state, "")
-        ]
-
-        def rank(replica: ReplicaCandidate) -> tuple[bool, bytes]:
-            store_id = self.states[replica.number].store_id
-            digest = hashlib.sha256(f"{choice.region_id}:{store_id}".encode()).digest()
-            return store_id == self.preferred, digest
-
-        return replace(choice, best=max(alike, key=rank)) if alike else choice
+        return spread_over_stores(found, surveys, ids, self.preferred)
 
     @cached_property
     def regions(self) -> ClusterRegions:

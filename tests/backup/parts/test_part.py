@@ -226,7 +226,7 @@ def test_unresolvable_locks_prevent_sealing(
 
     monkeypatch.setattr(AskCluster, "__call__", resolve)
     monkeypatch.setattr(part, "_MOST_FREED", 1)
-    living = ("--pd", "pd:2379", "--gc-safe-point", "1")
+    living = ("--pd", "pd:2379", "--gc-safe-point", "1", "--wait-locks", "0s")
     with in_use(dead3[0]), in_use(dead3[1]):
         codes = [begun(fleet, number).returncode for number in (0, 1, 0)]
         codes.append(begun(fleet, 0, "--wait-locks", "1s").returncode)

@@ -1,0 +1,53 @@
+"""Spread the reading of Regions over the stores that have identical replicas of them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replica_choice import Choice, ReplicaCandidate
+
+
+def spread_over_stores(
+    choices: Mapping[int, Choice],
+    surveys: Sequence[Sequence[ReplicaStatus]],
+    store_ids: Sequence[int],
+    preferred_store: int | None = None,
+) -> dict[int, Choice]:
+    """Return `choices` with each Region assigned to one of the replicas identical to its best one.
+
+    `surveys` has the replica statuses of each store in `store_ids`. `preferred_store` gets every
+    Region that it can read. The others are assigned by rendezvous hashing: a store that is selected
+    among all stores is also selected among any subset that contains it, so it does not matter which
+    other stores it has seen.
+    """
+    by_region = [{status.region_id: status for status in survey} for survey in surveys]
+
+    def spread(choice: Choice) -> Choice:
+        best = choice.best
+        if best is None or choice.unfit or best.number not in choice.decided:
+            return choice
+        identical = [
+            ReplicaCandidate(number, status)
+            for number in choice.decided
+            if (status := by_region[number][choice.region_id]).has_data
+            and _position(status) == _position(best.replica_status)
+            and not status.trouble
+        ]
+
+        def rank(replica: ReplicaCandidate) -> tuple[bool, bytes]:
+            store_id = store_ids[replica.number]
+            digest = hashlib.sha256(f"{choice.region_id}:{store_id}".encode()).digest()
+            return store_id == preferred_store, digest
+
+        return replace(choice, best=max(identical, key=rank)) if identical else choice
+
+    return {region_id: spread(choice) for region_id, choice in choices.items()}
+
+
+def _position(status: ReplicaStatus) -> tuple[object, ...]:
+    # How far a log is applied is left out, because all of these stores apply all of it.
+    return status.last_term, status.last_index, status.conf_ver, status.version, status.state
