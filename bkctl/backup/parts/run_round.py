@@ -72,11 +72,26 @@ def take_round(
     request = replace(request, wait_lock=max(request.wait_lock, _LOCK_SECONDS))
     with request.gc_hold or contextlib.nullcontext(), open_shared(request, listener) as storage:
         joined = open_round(request, storage, timeout.seconds, is_cancelled)
+        joined = replace(joined, request=_settled(joined.request, notify))
         member = _Member(joined, listener, timeout, is_cancelled, notify)
         outcome = member.run()
         if request.gc_hold is not None and joined.folder.backup_dir.is_complete():
             request.gc_hold.move_on()
         return outcome
+
+
+def _settled(request: BackupRequest, notify: Callable[[str], None]) -> BackupRequest:
+    """Return `request` with a settled TSO that is not before the end timestamp of its round.
+
+    The store that opened the round may have got its TSO from PD later than this store did.
+    """
+    cluster, end_ts = request.cluster, request.scope.end_ts
+    if cluster is None or cluster.settled is None or cluster.settled.ts >= end_ts:
+        return request
+    from bkctl.tikv.settled_tso import take_settled_tso
+
+    settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=end_ts)
+    return replace(request, cluster=replace(cluster, settled=settled))
 
 
 class _Member:
