@@ -15,10 +15,12 @@ from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.plan import tidb_safe_point
 from bkctl.errors import CancelledError
 from bkctl.storage.url import open_storage, parse_storage
+from tests.backup.dask.stores import figures
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
 from tests.support.console import Outcome, bkctl
+from tests.support.real_stores import unpack
 
 pytestmark = pytest.mark.thorough
 
@@ -106,3 +108,12 @@ def test_late_store_with_a_newer_log_does_not_undo_finished_ranges(
     sealed(fleet)
     report = json.loads((fleet.folder / "report.json").read_text())
     assert len(report["parts"]) == (2 if is_offline else 3)
+
+
+def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -> None:
+    (store,) = unpack("tidb", tmp_path)
+    common = "--db", store, "--filter", "shop.orders", "--json"
+    in_round = bkctl("backup", "--part", "--storage", tmp_path / "round", *common)
+    assert in_round.code == 0, in_round.stderr
+    alone = bkctl("backup", "--storage", tmp_path / "alone", *common)
+    assert figures(in_round.document) == figures(alone.document)
