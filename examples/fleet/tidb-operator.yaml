@@ -1,6 +1,8 @@
 # A nightly backup of a TiDB Operator cluster named "basic" with three TiKV pods.
 # There is one CronJob for each pod. They run the same command, and differ only in the pod's number.
 # Change the namespace, cluster name, image and bucket, and add a CronJob when you add a store.
+# The names are those of TiDB Operator 1.x. If spec.tikv.dataSubDir is set, append it to --db.
+# Also mount any spec.tikv.storageVolumes at TiKV's paths. With TLS, add --ca, --cert and --key.
 # The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 apiVersion: batch/v1
 kind: CronJob
@@ -29,8 +31,11 @@ spec:
                   labelSelector:
                     matchLabels:
                       statefulset.kubernetes.io/pod-name: basic-tikv-0
+          # Use the same tolerations as spec.tikv, or the job cannot start on a dedicated node.
+          tolerations:
+            - {key: dedicated, operator: Exists, effect: NoSchedule}
           securityContext:
-            # The user that TiKV runs as, or one of a group that may read its files.
+            # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
           containers:
@@ -79,8 +84,11 @@ spec:
                   labelSelector:
                     matchLabels:
                       statefulset.kubernetes.io/pod-name: basic-tikv-1
+          # Use the same tolerations as spec.tikv, or the job cannot start on a dedicated node.
+          tolerations:
+            - {key: dedicated, operator: Exists, effect: NoSchedule}
           securityContext:
-            # The user that TiKV runs as, or one of a group that may read its files.
+            # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
           containers:
@@ -129,8 +137,11 @@ spec:
                   labelSelector:
                     matchLabels:
                       statefulset.kubernetes.io/pod-name: basic-tikv-2
+          # Use the same tolerations as spec.tikv, or the job cannot start on a dedicated node.
+          tolerations:
+            - {key: dedicated, operator: Exists, effect: NoSchedule}
           securityContext:
-            # The user that TiKV runs as, or one of a group that may read its files.
+            # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
           containers:

@@ -24,7 +24,7 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, OnlineCluster, end_locks
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.backup.finalize.recovery_point import with_recovery_points
-from bkctl.backup.finalize.settled_regions import running_quorums
+from bkctl.backup.finalize.settled_regions import running_quorums, settled_regions
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.backup.model.range_progress import (
@@ -34,6 +34,7 @@ from bkctl.backup.model.range_progress import (
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
+from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
 from bkctl.backup.parts.parts_dir import records_of
 from bkctl.backup.parts.quorum import Quorum
@@ -283,12 +284,21 @@ def _run(
         done = KeySet.of(KeyRange(record.start_key, record.end_key) for record in kept)
         own = limited_to(own, attempt.only | done, is_plain)
     read, claimed = _plan_reads(job, part.quorum, own), Claimed(folder.backup_dir, kept)
+    if read.plan.unchanged or any(subtract_spans(read.ranges, claimed.spans(is_plain))):
+        _check_gc(job, part, context.notify)
     skipped = [each.record for each in mine if each.is_skipped]
     folder.write_unchanged(job.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
-    if any(subtract_spans(read.ranges, claimed.spans(is_plain))):
-        with noting_gc(folder):
-            check_stored_safe_point(job.request, job.scope, job.stores)
     return read, claimed, run_plan(job, read, claimed, context)
+
+
+def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
+    """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
+    scope = job.scope
+    with noting_gc(part.folder):
+        is_known = check_stored_safe_point(job.request, scope, job.stores)
+    has_gc = part.state.is_live and not scope.is_raw
+    if has_gc and not is_known and may_be_collected(scope.end_ts, job.start_time):
+        notify(describe_unknown_safe_point(scope.end_ts))
 
 
 def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | None:
@@ -352,11 +362,16 @@ def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
         for each in quorum.states
     )
     nothing = ReadPlan(Plan((), (), ()), (), Cover((), ()))
-    (covered,) = with_recovery_points((CoveredKeys(job.scope.window, 0),), job, nothing, 0)
+    settled = settled_regions(job, nothing)
+    unsettled_job = structs.replace(job, running_quorums=frozenset())
+    (unsettled,) = with_recovery_points(
+        (CoveredKeys(job.scope.window, 0),), unsettled_job, nothing, 0
+    )
 
     def as_of(region_id: int) -> AsOf:
         if are_states_sound and quorum.is_final_for(region_id):
-            return as_final(state.as_of(region_id), covered.through or 0)
+            point = job.scope.end_ts if region_id in settled else unsettled.through or 0
+            return as_final(state.as_of(region_id), point)
         return (*state.as_of(region_id), *mark)
 
     ranges = tuple(

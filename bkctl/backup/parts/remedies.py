@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
+from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.lock_retry import Timeout
@@ -36,8 +37,10 @@ def host_options(request: BackupRequest, wait: Timeout | None) -> tuple[str, ...
         paths |= {"--ca": cluster.tls.ca, "--cert": cluster.tls.cert, "--key": cluster.tls.key}
     for option, path in paths.items():
         words += [] if path is None else [option, str(path.absolute())]
-    if request.rate_limit is not None:
-        words += ["--rate-limit", str(request.rate_limit)]
+    for option, rate in (("--rate-limit", request.rate_limit), ("--read-limit", source.read_limit)):
+        words += [] if rate is None else [option, str(rate)]
+    if source.priority is not Priority.AUTO:
+        words += ["--priority", source.priority.value]
     return tuple(words)
 
 

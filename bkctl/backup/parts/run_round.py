@@ -38,8 +38,11 @@ _LOCK_SECONDS = 600.0
 _TAKEOVERS = 2
 _IDLE_SECONDS = 30.0
 """How long the other stores get to start a takeover before this store gives up."""
-_RECENT_MS = 3_600_000
-"""How long after a round has closed a store still counts as late for it."""
+_RECENT_MS = 1_800_000
+"""How long after a round has closed a store still counts as late for it.
+
+This is well below an hour, so that an hourly job does not take the previous backup for its own.
+"""
 
 
 class RoundOutcome(Struct, frozen=True):
@@ -186,7 +189,7 @@ class _Member:
         return not describe_absent_stores(quorum.choices, [s.store_id for s in quorum.states])
 
     def _withdraw_if_late(self) -> Report | None:
-        """Delete this round if a recent one was sealed without its stores, and return that report.
+        """Delete this round if the last one was just sealed without its stores; return its report.
 
         A round that has a Raft quorum for every Region is a backup in its own right, and stays.
         """
@@ -205,8 +208,11 @@ class _Member:
                     idle_until = self._timeout.clock() + _IDLE_SECONDS
                 self._pause(_POLL_SECONDS)
             report = other.backup_dir.read_report() if other.backup_dir.is_complete() else None
-            if report is not None and store_ids.isdisjoint(p.store_id for p in report.parts):
-                return report if self._delete(store_ids) else None
+            if report is not None:
+                # A round that is sealed early closes then, however long it could have been joined.
+                is_recent = report.started_at * 1000 >= since_ms
+                is_late = is_recent and store_ids.isdisjoint(p.store_id for p in report.parts)
+                return report if is_late and self._delete(store_ids) else None
         return None
 
     def _delete(self, store_ids: set[int]) -> bool:

@@ -28,6 +28,7 @@ from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_b
 from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.backup.parts.collect_ranges import Gathered, gather
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
+from bkctl.backup.parts.gc_age import describe_missing_ranges, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum, earlier_quorums
@@ -153,6 +154,10 @@ class _Sealing:
                 "bkctl backup --part without --name and --end-ts on every host"
             )
             return self._refused(report)
+        end_ts = self._settings.end_ts
+        has_gc = self._settings.mode == "txn" and not quorum.is_dead
+        if has_gc and problems.remedies and may_be_collected(end_ts, self._started_at):
+            report = structs.replace(report, notes=(*report.notes, describe_missing_ranges(end_ts)))
         return self._refused(report, can_take_over=bool(gathered.left or quorum.behind))
 
     def _check(self, quorum: Quorum, base: Base, allow_gaps: bool) -> tuple[Report, Gathered]:

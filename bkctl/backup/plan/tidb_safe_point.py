@@ -18,6 +18,8 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.backup.incremental.base_selection import check_gc_safe_point
 from bkctl.backup.plan.build_plan import may_have_schemas_in
 from bkctl.codec.memcomparable import encode
@@ -89,10 +91,18 @@ def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) ->
     return stored_safe_point(stores)
 
 
-def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> None:
-    """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp."""
+def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> bool:
+    """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp.
+
+    Return False if nothing shows how far GC had come when the store snapshots were taken.
+    """
+    if request.cluster is not None and request.gc_hold is None:
+        # PD was asked when the command started, and nothing has held back GC since then.
+        request = replace(request, gc_safe_point=None, gc_hold=None)
     if (point := fallback_safe_point(request, scope, stores)) is not None:
         check_gc_safe_point(point, 0, scope.end_ts)
+        return True
+    return request.gc_safe_point is not None or request.gc_hold is not None
 
 
 def _find_table(schemas: SchemaReader) -> TableInfo | None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import shlex
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -63,6 +65,9 @@ def test_round_is_taken_over_and_a_late_store_withdraws(
         late.stderr
     )
     assert [path.parent.name for path in storage.glob("*/backup.lock")] == [done.document["name"]]
+    # An hour later, the other stores have stopped taking backups, which must not go unnoticed.
+    monkeypatch.setattr(run_round, "time", SimpleNamespace(time=lambda: time.time() + 3500))
+    assert part(dead3[2], storage, "0s").code == 3
 
 
 def test_store_alone_fails_and_its_stale_round_is_not_joined(
@@ -75,10 +80,35 @@ def test_store_alone_fails_and_its_stale_round_is_not_joined(
 
 def test_remedy_keeps_the_options_of_the_host(dead3: list[Path], tmp_path: Path) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", resolve_locks=True, wait_locks="1m", **ACKED)
-    done = fleet.part(0, "--wait", "0s", "--log-format", "json")
+    limits = "--read-limit", "1000000000", "--priority", "normal"
+    done = fleet.part(0, "--wait", "0s", "--log-format", "json", *limits)
     assert '"published"' not in done.stderr
     for remedy in fleet.seal().document["remedies"]:
         assert "--resolve-locks --wait-locks 60s --wait 0s" in remedy
+        assert shlex.join(limits) in remedy
+
+
+def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.backup.parts.seal.may_be_collected", lambda *_: True)
+    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet.parts(1)
+    assert "GC life time" not in fleet.seal().stderr
+    monkeypatch.setattr(Quorum, "is_dead", False)
+    done = fleet.seal()
+    assert (done.code, "GC life time" in done.stderr) == (3, True), done.stderr
+
+
+def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.regions.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
+    monkeypatch.setattr("bkctl.tikv.settled_tso.take_settled_tso", lambda *_, **__: None)
+    monkeypatch.setattr(tidb_safe_point, "stored_safe_point", lambda _: END_TS + 1)
+    fleet = Fleet(dead3, tmp_path / "repository", allow_minority=True, **ACKED)
+    done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "0s", "--no-resolve-locks")
+    assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
 
 
 def test_seal_says_once_that_gc_has_passed(
