@@ -5,7 +5,7 @@ in two cases:
 
 - It is final: a Raft quorum of a running cluster selected the replica after the end timestamp, so
   the replica had every write of the backup. Nothing that happens later changes that. `as_of` then
-  ends with `_FINAL` and the recovery point of the range.
+  ends with `_FINAL` and the highest and lowest possible recovery points of the range.
 - The replica is identical to the one that is selected now (`Quorum.accepts`).
 
 The checkpoints of an offline cluster are never final. Its unacknowledged writes differ between sets
@@ -24,6 +24,7 @@ from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum, is_from_store
 from bkctl.backup.parts.range_union import select_disjoint
 from bkctl.backup.parts.state import AsOf
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 
@@ -47,17 +48,25 @@ class StoreCheckpoint(Struct, frozen=True):
     @property
     def is_final(self) -> bool:
         """Whether the range stays valid whichever replicas are selected later."""
-        return self.record.as_of[_STATE_SIZE:-1] == (_FINAL,) and not self.is_presumed
+        return self.record.as_of[_STATE_SIZE:-2] == (_FINAL,) and not self.is_presumed
 
     @property
     def recovery_point(self) -> int:
         """The timestamp up to which the checkpoint alone shows that no write is missing."""
         return self.record.as_of[-1] if self.is_final else 0
 
+    @property
+    def latest_recovery_point(self) -> int:
+        """The highest recovery point that the report of any run can give the range.
 
-def as_final(state: AsOf, recovery_point: int) -> AsOf:
+        A later run keeps a final checkpoint, but its report describes a newer store snapshot.
+        """
+        return self.record.as_of[-2] if self.is_final else MAX_TS
+
+
+def as_final(state: AsOf, recovery_point: int, latest: int = MAX_TS) -> AsOf:
     """Return the `as_of` of a final checkpoint of a replica that is in the Raft state `state`."""
-    return (*state, _FINAL, recovery_point)
+    return (*state, _FINAL, latest, recovery_point)
 
 
 def read_finished(

@@ -49,7 +49,7 @@ from bkctl.backup.plan.build_plan import Regions, plan_regions, plan_store_reads
 from bkctl.backup.plan.open_stores import open_request
 from bkctl.backup.plan.replica_checks import chosen_notes
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
-from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
@@ -370,8 +370,10 @@ def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
 
     def as_of(region_id: int) -> AsOf:
         if are_states_sound and quorum.is_final_for(region_id):
-            point = job.scope.end_ts if region_id in settled else unsettled.through or 0
-            return as_final(state.as_of(region_id), point)
+            if region_id in settled or job.scope.has_plain_keys:
+                return as_final(state.as_of(region_id), job.scope.end_ts)
+            latest = compose(state.pinned_ms) - IN_FLIGHT
+            return as_final(state.as_of(region_id), unsettled.through or 0, latest)
         return (*state.as_of(region_id), *mark)
 
     ranges = tuple(

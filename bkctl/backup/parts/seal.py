@@ -426,6 +426,9 @@ class _Sealing:
         reported = KeySet.of(keys for ranges in by_time.values() for keys in ranges)
         for point in {each.recovery_point for each in used}:
             yield point, _keys_of(each for each in used if each.recovery_point == point) - reported
+        for point in {each.latest_recovery_point for each in used}:
+            if point < self._settings.end_ts:
+                yield point, _keys_of(each for each in used if each.latest_recovery_point == point)
 
     def _unchanged(self, brange: BackupRange) -> Skipped:
         return Skipped(brange.region.id, f"{UNCHANGED} {format_ts(self._settings.start_ts)}")

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup.parts import register, run_round
+from bkctl.backup.parts.finished_ranges import as_final
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.plan import tidb_safe_point
@@ -138,6 +139,20 @@ def test_late_store_with_a_newer_log_does_not_undo_finished_ranges(
     sealed(fleet)
     report = json.loads((fleet.folder / "report.json").read_text())
     assert len(report["parts"]) == (2 if is_offline else 3)
+
+
+def test_final_range_keeps_the_recovery_point_of_its_own_snapshot(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_if_read_earlier(state: tuple[int, ...], *_: int) -> tuple[int, ...]:
+        return as_final(state, 1, 2)
+
+    monkeypatch.setattr(Quorum, "is_dead", False)
+    monkeypatch.setattr("bkctl.backup.parts.part.as_final", as_if_read_earlier)
+    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet.parts(1, 0, 2)
+    done = fleet.seal()
+    assert (done.code, {each["through"] for each in done.document["covered"]}) == (0, {2})
 
 
 def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -> None:
