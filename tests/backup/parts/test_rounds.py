@@ -157,7 +157,7 @@ def test_final_range_keeps_the_recovery_point_of_its_own_snapshot(
 
 def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -> None:
     (store,) = unpack("tidb", tmp_path)
-    common = "--db", store, "--filter", "shop.orders", "--json"
+    common = "--db", store, "--filter", "shop.heap", "--json"
     in_round = bkctl("backup", "--part", "--storage", tmp_path / "round", *common)
     assert in_round.code == 0, in_round.stderr
     alone = bkctl("backup", "--storage", tmp_path / "alone", *common)
