@@ -28,6 +28,10 @@ class UsageError(BkctlError):
     exit_code = 2
 
 
+class GcPassedError(UsageError):
+    """GC may have removed versions that a read at the end timestamp needs."""
+
+
 def missing_library(feature: str, *requirements: str) -> UsageError:
     """Return a UsageError saying that `feature` needs an optional library that is not installed.
 

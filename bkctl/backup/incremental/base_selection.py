@@ -13,7 +13,7 @@ from msgspec import Struct, structs
 
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
-from bkctl.errors import UsageError
+from bkctl.errors import GcPassedError, UsageError
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeyRange, KeySet
@@ -349,7 +349,7 @@ def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
             "base backup to compare with. Take a full backup (--start-ts 0)"
         )
     if safe_point > end_ts:
-        raise UsageError(
+        raise GcPassedError(
             f"the GC safe point {safe_point_text} is later than --end-ts {end_ts} "
             f"({format_ts(end_ts)}), so GC may have removed versions that the backup needs. "
             "Specify a later --end-ts"

@@ -52,6 +52,16 @@ class GcHold:
         self._ended, self._lock = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._renew, daemon=True, name="gc-hold")
 
+    @property
+    def seconds(self) -> int:
+        """How long the safe point is kept after the backup."""
+        return self._seconds
+
+    @property
+    def is_set(self) -> bool:
+        """Whether PD has accepted the safe point."""
+        return self._thread.ident is not None
+
     def __enter__(self) -> Self:
         return self
 

@@ -30,7 +30,7 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, GcPassedError, UsageError
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.storage.base import Storage
@@ -221,9 +221,7 @@ def noting_gc(folder: PartsFolder) -> Iterator[None]:
     """Tell `bkctl seal` if the block finds that GC has passed the end timestamp."""
     try:
         yield
-    except UsageError as e:
-        if "is later than --end-ts" not in str(e):
-            raise
+    except GcPassedError as e:
         if folder.backup_dir.read_claim() is not None and not folder.backup_dir.is_complete():
             folder.note_gc_passed()
         raise UsageError(

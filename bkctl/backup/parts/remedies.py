@@ -39,6 +39,8 @@ def host_options(request: BackupRequest, wait: Timeout | None) -> tuple[str, ...
         words += [] if path is None else [option, str(path.absolute())]
     for option, rate in (("--rate-limit", request.rate_limit), ("--read-limit", source.read_limit)):
         words += [] if rate is None else [option, str(rate)]
+    if cluster is not None:
+        words += ["--gc-ttl", f"{0 if request.gc_hold is None else request.gc_hold.seconds}s"]
     if source.priority is not Priority.AUTO:
         words += ["--priority", source.priority.value]
     return tuple(words)

@@ -25,7 +25,7 @@ from bkctl.backup.parts.open_round import Round, find_rounds, open_round
 from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_shared, take_share
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import CLOCK_SKEW_MS
-from bkctl.backup.parts.seal import SealOutcome, seal
+from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import BkctlError, CancelledError, RepositoryLockedError
 from bkctl.process.events import Listener
@@ -172,12 +172,14 @@ class _Member:
         return outcome
 
     def _seal(self, active_at: float) -> SealOutcome | None:
-        """Try to seal the backup; return None if another run holds a lock that this needs."""
+        """Try to seal the backup; return None if that must be tried again later."""
         folder, request = self._folder, self._request
         try:
             return seal(
                 folder.storage, folder.name, allow_gaps=request.allow_gaps, notify=self._notify
             )
+        except StoreJoinedError:
+            return None
         except RepositoryLockedError:
             if self._timeout.clock() >= active_at + request.wait_lock and not folder.is_busy():
                 raise

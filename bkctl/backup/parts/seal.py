@@ -63,6 +63,10 @@ _LOCK_ADVICE = (
 _NO_BASE = Base(0, "", "")
 
 
+class StoreJoinedError(StorageError):
+    """A store joined a backup while it was being sealed, so sealing must be repeated."""
+
+
 class SealOutcome(Struct, frozen=True):
     """The result of `bkctl seal`, which combines per-store backups into one finalized backup.
 
@@ -468,7 +472,7 @@ class _Sealing:
         def check() -> None:
             lock.check()
             if self._folder.store_ids("state") != [state.store_id for state in self._all]:
-                raise StorageError(
+                raise StoreJoinedError(
                     f"{self._folder.backup_dir.where}: another store joined the backup while it "
                     "was being sealed, so it was not finalized; run bkctl seal again"
                 )

@@ -96,7 +96,7 @@ def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores
 
     Return False if nothing shows how far GC had come when the store snapshots were taken.
     """
-    if request.cluster is not None and request.gc_hold is None:
+    if request.cluster is not None and not (request.gc_hold and request.gc_hold.is_set):
         # PD was asked when the command started, and nothing has held back GC since then.
         request = replace(request, gc_safe_point=None, gc_hold=None)
     if (point := fallback_safe_point(request, scope, stores)) is not None:
