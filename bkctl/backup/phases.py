@@ -18,9 +18,8 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
-from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
+from bkctl.backup.dispatch.lock_retry import Again
 from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
@@ -35,6 +34,7 @@ from bkctl.backup.plan.build_plan import plan_reads
 from bkctl.backup.plan.damaged_store import SUFFIX, hide, retry_without_corrupt_keys
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
+from bkctl.backup.plan.retries import retry_locked_ranges, retry_on_other_hosts
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
@@ -80,8 +80,13 @@ def run_plan(
         task = _prepare_lock_resolution(job, task, ranges, job.stores, context, lost)
         result = _run(job, task, ranges, context, _make_size_estimator(read))
         retry = _RangeRetry(job, task, context, lost)
-        result = _retry_on_other_hosts(result, retry, context, len(job.stores.sources))
-        result = _retry_locked_ranges(result, job, retry, context)
+        elsewhere = partial(
+            retry_on_other_hosts, again=retry, context=context, attempts=len(job.stores.sources)
+        )
+        # A host can also be lost while locked ranges are retried.
+        result = _retry_locked_ranges(
+            elsewhere(result), job, lambda locked: elsewhere(retry(locked)), context
+        )
         if request.source.salvages and job.name.endswith(SUFFIX):
             again = partial(_run, job, task, context=context)
             result = retry_without_corrupt_keys(result, again, with_locked=request.resolve_locks)
@@ -90,53 +95,14 @@ def run_plan(
     return result
 
 
-def _retry_on_other_hosts(
-    result: RunResult, again: Again, context: RunContext, attempts: int
-) -> RunResult:
-    """Back up the ranges of hosts that were lost during the run from the remaining replicas.
-
-    Return `result` updated. A range stays failed if the remaining stores have no quorum for it.
-    """
-    is_of_lost_host = context.executor.is_lost_host_failure
-    for _ in range(attempts):
-        ranges = [each.backup_range for each in result.failures if is_of_lost_host(each.message)]
-        if not ranges or result.cancelled:
-            break
-        others = [each for each in result.failures if not is_of_lost_host(each.message)]
-        result = joined(result, again(sorted(ranges, key=span_of)), others)
-    return result
-
-
 def _retry_locked_ranges(
     result: RunResult, job: Job, again: Again, context: RunContext
 ) -> RunResult:
-    """Retry the key ranges that failed on transaction locks, and return `result` updated.
-
-    `--resolve-locks` asks the cluster to resolve the locks first, and `--wait-locks` waits for
-    their transactions to end. `again` backs up key ranges from a new store snapshot.
-    """
-    request, ident = job.request, job.stores.ident
+    """Retry the key ranges that failed on transaction locks, and return `result` updated."""
     if job.is_part:
         return result  # the caller retries the entire per-store backup
-
-    def resolved(result: RunResult) -> RunResult:
-        if request.cluster is None or not request.resolve_locks:
-            return result
-        ask = AskCluster(
-            request.cluster,
-            ident.cluster_id,
-            ident.api_version,
-            job.scope.end_ts,
-            notify=context.notify,
-            is_cancelled=context.is_cancelled,
-        )
-        return resolve_locks(result, ask, again, context.is_cancelled)
-
-    result = resolved(result)
-    if request.wait_locks is None:
-        return result
-    return wait_for_locks(
-        result, request.wait_locks, lambda ranges: resolved(again(ranges)), context.is_cancelled
+    return retry_locked_ranges(
+        result, job.request, job.stores.ident, job.scope.end_ts, again, context
     )
 
 

@@ -58,7 +58,7 @@ class RelayServer:
         return self
 
     def __exit__(self, *error: object) -> None:
-        with self._listener:
+        with contextlib.suppress(OSError), self._listener:  # it may be closed already
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def access_at(self, port: int) -> str:
@@ -74,7 +74,8 @@ class RelayServer:
         return structs.replace(spec, scheme=RELAY, prefix=str(len(self._offers) - 1))
 
     def _accept(self) -> None:
-        with contextlib.suppress(OSError):  # the listener was closed
+        # After any error, the port is closed, so that workers fail instead of waiting forever.
+        with contextlib.suppress(OSError), self._listener:
             while True:
                 client, _ = self._listener.accept()
                 threading.Thread(target=self._serve, args=(client,), daemon=True).start()

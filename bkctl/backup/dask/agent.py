@@ -26,6 +26,7 @@ from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.local_executor import run_range_job
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.process.files.access import let_group_read
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
 from bkctl.process.processes import end_all
 from bkctl.process.shortage import describe_failure
@@ -150,13 +151,15 @@ class Agent:
 def main() -> None:
     """Run the subprocess that reads a TiKV store for a Dask worker, until that worker disconnects.
 
-    The command-line arguments are the file descriptor of the socket to the Dask worker, and the
-    number of backup processes to start.
+    The command-line arguments are the file descriptor of the socket to the Dask worker, the
+    number of backup processes to start, and 1 if the files they write are group-readable or else 0.
     """
     for ignored in (signal.SIGINT, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))
     os.umask(0o077)
+    if sys.argv[3:] == ["1"]:
+        let_group_read()
     connection = Connection(int(sys.argv[1]))
     try:
         # Fork the workers before any store is open.

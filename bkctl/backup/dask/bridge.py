@@ -53,13 +53,13 @@ class About(Struct, frozen=True):
 class AgentProcess:
     """The agent subprocess that a Dask worker starts to read a TiKV store on its machine."""
 
-    def __init__(self, processes: int) -> None:
+    def __init__(self, processes: int, group_readable: bool = False) -> None:
         """Start the agent with `processes` workers; raise OSError if that fails."""
         self._socket, theirs = socket.socketpair()
         with theirs:
             command = [sys.executable, "-m", "bkctl.backup.dask.agent"]
             self._process = subprocess.Popen(
-                [*command, str(theirs.fileno()), str(processes)],
+                [*command, str(theirs.fileno()), str(processes), str(int(group_readable))],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -154,7 +154,7 @@ def about(dask_worker: Any) -> About:
     return About(__version__, python, socket.gethostname(), str(dask_worker.id))
 
 
-def open_agent(worker_id: str, processes: int) -> Lease:
+def open_agent(worker_id: str, processes: int, group_readable: bool = False) -> Lease:
     """Start the subprocess that reads a TiKV store on this Dask worker's machine.
 
     This runs as a Dask task, and returns a handle that keeps the subprocess alive. `processes` is
@@ -165,7 +165,7 @@ def open_agent(worker_id: str, processes: int) -> Lease:
 
     if get_worker().id == worker_id:
         with contextlib.suppress(OSError):
-            return Lease(AgentProcess(processes))
+            return Lease(AgentProcess(processes, group_readable))
     return Lease(None)
 
 

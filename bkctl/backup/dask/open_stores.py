@@ -23,6 +23,7 @@ from bkctl.cluster.spread import spread_over_stores
 from bkctl.cluster.stores import Stores, no_raft_log
 from bkctl.errors import (
     BkctlError,
+    CancelledError,
     CorruptionError,
     SourceError,
     StorageError,
@@ -132,6 +133,10 @@ def open_remote(
         try:
             return ask(number)
         except (SourceError, CorruptionError, StorageError, WorkerDiedError) as e:
+            raise StoreFailedError(stores[number], e) from None
+        except (UsageError, CancelledError):
+            raise
+        except BkctlError as e:  # for example, the host's disk is full or its worker is silent
             raise StoreFailedError(stores[number], e) from None
 
     try:

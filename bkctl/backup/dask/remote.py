@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from bkctl.backup.dask import bridge
 from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.messages import Parcel, Question, Refused
-from bkctl.backup.dask.scheduler import DaskWorker, Scheduler
+from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.dispatch.unchanged_files import Changes
@@ -20,6 +20,7 @@ from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CancelledError, SourceError, UsageError, WorkerDiedError
+from bkctl.process.files.access import lets_group_read
 from bkctl.regions.plan import BackupRange
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -57,7 +58,7 @@ class RemoteAgent:
         self.writer = self.first_worker = 0
         self._scheduler, self._is_cancelled = scheduler, is_cancelled
         self._lease = scheduler.submit(
-            worker.address, None, bridge.open_agent, about.worker_id, self.slots
+            worker.address, None, bridge.open_agent, about.worker_id, self.slots, lets_group_read()
         )
         self.place = str(self._lease.key)
 
@@ -71,7 +72,16 @@ class RemoteAgent:
         """
         address, question = self.worker.address, Parcel(Question(method, args))
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
-        answer: Any = self._scheduler.result(future, address, self._is_cancelled).open()
+        try:
+            answer: Any = self._scheduler.result(future, address, self._is_cancelled).open()
+        except WorkerLostError:
+            if not self.store.name:
+                raise
+            # The address of a temporary worker is a tunnel's port, which tells the user nothing.
+            raise WorkerLostError(
+                f"{self.store.name}: the connection to its host was lost; run the command again "
+                "to continue with the hosts that are up"
+            ) from None
         if isinstance(answer, Refused):
             raise answer.as_error(f"{self.store.name or f'{self.store.label} on {self.host}'}: ")
         found: _T = answer

@@ -229,7 +229,10 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
     sessions = [_Session(host, request) for host in request.hosts]
     cluster = _start_scheduler(security)
 
+    starting: list[asyncio.Task[Any]] = []
+
     async def start() -> None:
+        starting.extend(filter(None, [asyncio.current_task()]))
         cluster.scheduler.http_server.stop()  # Dask's HTTP server has no authentication
         await asyncio.gather(*(session.check() for session in sessions))
         _raise_setup_errors(sessions)
@@ -241,6 +244,8 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
         _raise_setup_errors(sessions)
 
     async def stop() -> None:
+        for task in starting:  # after a signal, it would go on to log in and start workers
+            task.cancel()
         await asyncio.gather(*(session.close() for session in sessions))
 
     try:
@@ -249,7 +254,10 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
         yield Deployment(cluster.scheduler_address, security, down)
     finally:
         cluster.sync(stop)
-        cluster.close(timeout=_EXIT_SECONDS)
+        # The workers have ended, and the scheduler ends with this process at the latest. A tunnel
+        # that is slow to close must not replace the outcome of the run.
+        with contextlib.suppress(OSError, asyncio.TimeoutError):
+            cluster.close(timeout=_EXIT_SECONDS)
 
 
 def _start_scheduler(security: Any) -> Any:

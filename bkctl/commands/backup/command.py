@@ -6,11 +6,13 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
+import typer
 from msgspec import structs
 
 from bkctl.commands.backup.executors import executor_for
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.options.region_map import naming_region_map
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology
 from bkctl.commands.runtime.backup_reporting import Watchers, watched
 from bkctl.commands.runtime.job_count import bounded_jobs
@@ -61,8 +63,9 @@ corrupt store has lost (--skip-damaged); 129/130/143 interrupted.
 """
 
 
-def backup(*, options: BackupOptions) -> None:
+def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
     """Run `bkctl backup`: back up the TiKV stores that the options select, and print the result."""
+    options = with_defaults(options, overridden_options(ctx))
     jobs, parts = bounded_jobs(options.jobs), options.parts
     watchers = Watchers("backup", options.hooks, is_raw=options.raw.raw)
     with (

@@ -12,6 +12,7 @@ from msgspec import Struct, structs
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.plan.open_stores import RenewableStores
 from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import ReadAll, option, required
 from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.output import Output
@@ -24,6 +25,7 @@ from bkctl.commands.options.region_map import (
     region_map_loader,
 )
 from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
@@ -100,6 +102,7 @@ Pd = Annotated[
 
 
 def ranges(
+    ctx: typer.Context,
     *,
     db: Dbs = None,
     more: More = None,
@@ -124,7 +127,13 @@ def ranges(
     """
     if output.json and csv:
         raise UsageError("--json and --csv cannot be used together; specify only one")
-    db = [*(db or ()), *(more or ())]
+    ignored = overridden_options(ctx)
+    is_map_typed = region_map not in (None, "store") and not value_origin(ctx, "region_map")
+    if is_map_typed and value_origin(ctx, "topology"):
+        ignored = frozenset({"topology"})  # a Region map from a file or from PD needs no stores
+    hosts, access = with_defaults(hosts, ignored), with_defaults(access, ignored)
+    store_id = None if "store_id" in ignored else store_id
+    db = [] if "db" in ignored else [*(db or ()), *(more or ())]
     remote = hosts.cluster(
         None,
         access.work_dir,

@@ -18,6 +18,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import RegionMapFrom, naming_region_map, region_map_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import SourceAccess
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime import command_reporting as tasks
@@ -186,6 +187,8 @@ def verify(
 
     if every and names:
         raise UsageError("--all cannot be used with backup names; specify one or the other")
+    ignored = overridden_options(ctx)
+    access, against = with_defaults(access, ignored), None if "against" in ignored else against
     remote = _remote_cluster(ctx, hosts, against, jobs, access)
     if remote is not None:
         pd, tls = pd_of_topology(remote, pd, tls)

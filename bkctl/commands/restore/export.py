@@ -19,6 +19,7 @@ from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
@@ -87,7 +88,8 @@ _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
 _MAX_SHOWN = 50
 _SALVAGE_HINT = (
     "use --skip-damaged to skip the unreadable data of a corrupt store. If you export from "
-    "several stores, remove the corrupt one from --db instead"
+    "several stores, remove the corrupt one from --db, or from a copy of the topology file, "
+    "instead"
 )
 _EMPTY = "the export is empty: no rows exist at the selected time"
 
@@ -264,6 +266,9 @@ def export(
     _check_options(ctx, is_from_stores=is_from_stores)
     remote = None
     if is_from_stores:
+        ignored = overridden_options(ctx)
+        hosts, access = with_defaults(hosts, ignored), with_defaults(access, ignored)
+        backups, db = with_defaults(backups, ignored), None if "db" in ignored else db
         remote = hosts.cluster(
             jobs,
             access.work_dir,

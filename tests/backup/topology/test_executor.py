@@ -162,8 +162,9 @@ def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, mo
         send(self, job, agent)
 
     monkeypatch.setattr(executor.TopologyExecutor, "_send", kill_and_send)
-    done = run(hosts, "backup", "--storage", tmp_path / "to", "--json")
+    done = run(hosts, "backup", "--storage", tmp_path / "to", "--json", "--group-readable")
     assert done.code == 0, done.stderr
+    assert {file.stat().st_mode & 0o077 for file in (tmp_path / "to").rglob("*.sst")} == {0o040}
     assert "the connection to its host was lost; continuing" in done.stderr
     local = bkctl("backup", "--db", *older, "--storage", tmp_path / "local", "--json")
     assert figures(done.document) == figures(local.document)
