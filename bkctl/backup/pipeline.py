@@ -177,6 +177,8 @@ def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) ->
         work_dir=request.source.work_dir,
         resolves_locks=request.resolve_locks,
         is_cancelled=context.is_cancelled,
+        request=request,
+        notify=context.notify,
     ) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
     # Narrow the key range too, so that this is not mistaken for a backup of all keys.
@@ -481,6 +483,8 @@ def _with_named_keys(
         work_dir=request.source.work_dir,
         resolves_locks=request.resolve_locks,
         is_cancelled=context.is_cancelled,
+        request=request,
+        notify=context.notify,
     ) as schemas:
         start, end = request.read_window(schemas)
     return structs.replace(request.scope, start_key=start, end_key=end)

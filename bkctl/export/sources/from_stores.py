@@ -84,6 +84,7 @@ class StoreContents:
             work_dir=request.source.work_dir,
             resolves_locks=request.resolve_locks,
             is_cancelled=is_cancelled,
+            request=request,
         )
         schemas = Schemas()
         if not scope.is_raw and may_have_schemas_in(stores):
