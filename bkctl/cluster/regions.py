@@ -94,9 +94,9 @@ def cluster_regions(
                 refused[region_id] = Refusal(
                     NOT_LEADER,
                     (
-                        f"{choice.lacking}: acknowledged writes may be missing; back up all stores "
-                        "with --topology, run bkctl backup --part on each store's host, or specify "
-                        "the other stores with --db too; --allow-minority backs up only the "
+                        f"{choice.lacking}: acknowledged writes may be missing; include the missing "
+                        "stores with --topology (their hosts must be up), with bkctl backup --part "
+                        "on each host, or with more --db; --allow-minority backs up only the "
                         "available data"
                     ),
                 )
