@@ -94,7 +94,8 @@ def cluster_regions(
                 refused[region_id] = Refusal(
                     NOT_LEADER,
                     (
-                        f"{choice.lacking}: acknowledged writes may be missing; include the missing "
+                        f"{choice.lacking}: acknowledged writes may be missing; include the "
+                        "missing "
                         "stores with --topology (their hosts must be up), with bkctl backup --part "
                         "on each host, or with more --db; --allow-minority backs up only the "
                         "available data"

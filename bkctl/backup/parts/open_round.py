@@ -74,6 +74,7 @@ def open_round(
                 request = replace(request, name=folder.name, scope=scope)
                 break
         folder = reserve_backup(request, storage, ident, now_ms + round(wait * 1000)).folder
+        folder.announce(ident.store_id)
     return Round(replace(request, name=folder.name), folder, ident, is_live)
 
 

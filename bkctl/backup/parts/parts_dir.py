@@ -1,6 +1,7 @@
 """Read and write the files that per-store backups keep in the backup directory.
 
     <backup>/parts/store-4.state          the store's state (`bkctl.backup.parts.state`)
+    <backup>/parts/store-4.joined         the store has joined a round, and will record its state
     <backup>/parts/store-4.lock           the run that is backing up the store
     <backup>/parts/store-4.report.json    the report of its last run
     <backup>/parts/tables.json            the key ranges that `--filter` selects
@@ -39,7 +40,7 @@ from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repo
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import open_stored
 
-_OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock)")
+_OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock|joined)")
 _MAX_REPORT_BYTES = 1 << 28
 _TABLES, _GC_PASSED = "tables.json", "gc-passed"
 
@@ -66,7 +67,7 @@ class PartsFolder:
     def store_ids(self, *kinds: str) -> list[int]:
         """Return the sorted IDs of the stores that have a state file or a lock file in this backup.
 
-        `kinds` selects which files count: `state`, `lock` or both.
+        `kinds` selects which files count: any of `state`, `lock` and `joined`.
         """
         folder = f"{self.name}/{PARTS_FOLDER}"
         names = [info.name.removeprefix(f"{folder}/") for info in self.storage.list(folder)]
@@ -113,6 +114,10 @@ class PartsFolder:
         """Return when a store's state was written, by the storage's clock, in Unix milliseconds."""
         info = self.storage.stat(self._object(f"store-{store_id}.state"))
         return info.modified * 1000 if info is not None else 0.0
+
+    def announce(self, store_id: int) -> None:
+        """Record that a store has joined the round, before it starts its store snapshot."""
+        self.storage.write(self._object(f"store-{store_id}.joined"), b"")
 
     def write_state(self, state: PartState) -> None:
         """Save the Raft state of a store's Regions for the other stores,

@@ -35,6 +35,8 @@ from bkctl.repository.locking.lock import repository_lock
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0
 """The least time to wait for a lock, which the other stores hold while they join or seal."""
+_SNAPSHOT_SECONDS = 600.0
+"""How much longer a round that cannot be sealed waits for the snapshot of a store that joined."""
 _TAKEOVERS = 2
 _IDLE_SECONDS = 30.0
 """How long the other stores get to start a takeover before this store gives up."""
@@ -155,7 +157,9 @@ class _Member:
                     self._own = self._take(Attempt(None, in_round=True, takes_over=True))
                     takeovers, active_at, refusal = takeovers + 1, clock(), None
                     continue
-                if refusal is not None and (
+                if self._is_store_expected() and clock() < deadline + _SNAPSHOT_SECONDS:
+                    active_at = clock()
+                elif refusal is not None and (
                     len(self._folder.store_ids("state")) == 1
                     or clock() >= active_at + min(_IDLE_SECONDS, self._timeout.seconds)
                 ):
@@ -184,6 +188,10 @@ class _Member:
             if self._timeout.clock() >= active_at + request.wait_lock and not folder.is_busy():
                 raise
             return None
+
+    def _is_store_expected(self) -> bool:
+        """Return whether a store has joined the round, but has not recorded its state yet."""
+        return bool({*self._folder.store_ids("joined")} - {*self._folder.store_ids("state")})
 
     def _have_all_come(self) -> bool:
         found = map(self._folder.read_state, self._folder.store_ids("state"))
@@ -227,7 +235,7 @@ class _Member:
             is_cancelled=self._is_cancelled,
         ):
             if folder.backup_dir.is_complete() or not store_ids.issuperset(
-                folder.store_ids("state", "lock")
+                folder.store_ids("state", "lock", "joined")
             ):
                 return False
             if folder.backup_dir.read_claim() is not None:

@@ -22,7 +22,7 @@ from tests.backup.dask.stores import figures
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
-from tests.support.console import Outcome, bkctl
+from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import unpack
 
 pytestmark = pytest.mark.thorough
@@ -170,3 +170,29 @@ def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -
     assert in_round.code == 0, in_round.stderr
     alone = bkctl("backup", "--storage", tmp_path / "alone", *common)
     assert figures(in_round.document) == figures(alone.document)
+
+
+def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage, slow_runs = tmp_path / "repository", []
+
+    def die(*_: object) -> None:
+        raise CancelledError(0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(run_round._Member, "run", die)
+        assert part(dead3[1], storage, "1h").code >= 128
+    is_expected = run_round._Member._is_store_expected
+
+    def finish_the_slow_store(member: run_round._Member) -> bool:
+        if (expected := is_expected(member)) and not slow_runs:
+            keys = "--start-key", ACKED["start_key"], "--end-key", ACKED["end_key"]
+            arguments = "--db", dead3[1], "--storage", storage, "--incremental", "--wait", "0s"
+            slow_runs.append(process("backup", "--part", *arguments, *keys))
+        return expected
+
+    monkeypatch.setattr(run_round._Member, "_is_store_expected", finish_the_slow_store)
+    done = part(dead3[0], storage, "0s")
+    assert done.code == 0, done.stderr
+    assert len(slow_runs) == len(list(storage.glob("*/backupmeta"))) == 1
