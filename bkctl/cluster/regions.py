@@ -95,10 +95,9 @@ def cluster_regions(
                     NOT_LEADER,
                     (
                         f"{choice.lacking}: acknowledged writes may be missing; include the "
-                        "missing "
-                        "stores with --topology (their hosts must be up), with bkctl backup --part "
-                        "on each host, or with more --db; --allow-minority backs up only the "
-                        "available data"
+                        "missing stores with --topology (their hosts must be up), with bkctl "
+                        "backup --part on each host, or with more --db; --allow-minority backs up "
+                        "only the available data"
                     ),
                 )
     region_map = RegionMap.build(regions, "store")
