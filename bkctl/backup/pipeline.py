@@ -410,7 +410,7 @@ def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult)
     for record in claimed.finished:
         result.files += record.files
         result.decided_locks += record.decided_locks
-        if record.takes_all or any(not file.start_version for file in record.files):
+        if record.is_in_full:
             result.in_full.append(KeyRange(record.start_key, record.end_key))
         if record.content:
             keys = KeyRange(record.start_key, record.end_key)

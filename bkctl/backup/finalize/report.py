@@ -16,7 +16,7 @@ from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
 from bkctl.backup.model.context import Job, ReadPlan
-from bkctl.backup.model.key_coverage import disjoint_lost_keys, taken_in_full, without
+from bkctl.backup.model.key_coverage import disjoint_lost_keys, without
 from bkctl.backup.model.range_progress import find_containing_range, span_of
 from bkctl.backup.model.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
@@ -32,6 +32,7 @@ from bkctl.repository.backup_dir.report import (
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, Content, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.store.open_store import Source
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")

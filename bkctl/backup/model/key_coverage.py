@@ -17,7 +17,6 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import (
-    NO_KEYS,
     CoveredKeys,
     KeyRange,
     KeySet,
@@ -120,23 +119,6 @@ def without(
         for each in covered
         for keys in (KeySet((each.keys,)) - gone.within(each.keys)).ranges
     )
-
-
-def taken_in_full(
-    covered: Iterable[CoveredKeys], in_full: Iterable[KeyRange]
-) -> tuple[CoveredKeys, ...]:
-    """Update a backup's list of key ranges to show that the keys `in_full` were copied in full.
-
-    A restore does not need the base backup for those keys. Return the ranges `covered`, split so
-    that those keys have the start timestamp 0.
-    """
-    taken = KeySet.of(in_full)
-    found: list[CoveredKeys] = []
-    for each in covered:
-        own = taken.within(each.keys) if each.start_ts else NO_KEYS
-        found += (CoveredKeys(keys, 0, each.through) for keys in own.ranges)
-        found += (replace(each, keys=keys) for keys in (KeySet((each.keys,)) - own).ranges)
-    return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
 
 def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:

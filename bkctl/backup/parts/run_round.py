@@ -26,6 +26,8 @@ from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_sh
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import CLOCK_SKEW_MS
 from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
+from bkctl.backup.parts.settings import find_round_settings
+from bkctl.backup.pipeline import build_backup_identity, find_start
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import BkctlError, CancelledError, RepositoryLockedError
 from bkctl.process.events import Listener
@@ -126,9 +128,22 @@ class _Member:
             raise
         except BkctlError:
             # Sealing removes the files that this store was about to read, and admits no more runs.
-            if not self._folder.backup_dir.is_complete():
-                raise
-            return self._sealed_elsewhere()
+            if self._folder.backup_dir.is_complete():
+                return self._sealed_elsewhere()
+            # The round that this store missed may have been sealed after it opened its own.
+            if self._has_base_changed() and (earlier := self._withdraw_if_late()) is not None:
+                return RoundOutcome(self._own, sealed=earlier, is_late=True)
+            raise
+
+    def _has_base_changed(self) -> bool:
+        """Return whether an incremental backup would now start elsewhere than this round does."""
+        request, ident = self._request, self._round.ident
+        settings = find_round_settings(self._folder)
+        if settings is None or not request.incremental:
+            return False
+        scope = request.scope.checked_of(ident.api_version, request.source.path)
+        subject = build_backup_identity(request, scope, ident.cluster_id, 0)
+        return find_start(request, scope, subject, self._folder.storage).name != settings.base
 
     def _finish(self, deadline: float) -> RoundOutcome:
         clock = self._timeout.clock

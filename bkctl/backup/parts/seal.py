@@ -48,6 +48,7 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
+from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
@@ -408,7 +409,9 @@ class _Sealing:
         missing = (*gathered.left, *(brange for brange, _ in gathered.refused))
         keys = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in missing)
         recovery_points.append((0, keys))
-        return RecoveryPoints.of(recovery_points).annotate(cover.covered)
+        return RecoveryPoints.of(recovery_points).annotate(
+            taken_in_full(cover.covered, gathered.result.in_full)
+        )
 
     def _recovery_points_of_store(
         self, store_id: int, used: list[StoreCheckpoint]

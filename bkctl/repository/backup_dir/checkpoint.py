@@ -76,6 +76,14 @@ class FinishedRange(Struct, frozen=True, omit_defaults=True):
     newest_ts: Count = 0
     record: CheckpointRecord | None = None
 
+    @property
+    def is_in_full(self) -> bool:
+        """Whether the range replaces the base backup's data, instead of adding changes to it.
+
+        This can be planned, or found necessary while the range was compared with the base backup.
+        """
+        return self.takes_all or any(not file.start_version for file in self.files)
+
 
 class _Ranges(Struct, frozen=True):
     ranges: tuple[FinishedRange, ...]

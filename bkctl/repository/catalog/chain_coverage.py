@@ -11,7 +11,7 @@ other keys. Other backups that do not record their coverage are assumed to cover
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial, reduce
 
 from msgspec import Struct
@@ -140,6 +140,9 @@ def link_of(
     start_ts = meta.start_version
     if report is not None and report.covered is not None:
         covered = report.covered
+        if report.parts and start_ts:
+            # Before version 0.4.0, seal did not record the ranges that a store had read in full.
+            covered = taken_in_full(covered, (f.keys for f in meta.files if not f.start_version))
     elif report is None and _is_own(meta):
         # Without the report, only the key ranges of the files are certain: an incremental backup
         # has no files either for unchanged keys or for keys that it left out.
@@ -158,6 +161,23 @@ def link_of(
     if report is None:
         return ChainLink(name, covered, requested, uncovered)
     return ChainLink(name, covered, requested, uncovered, report.lineages, report.contents)
+
+
+def taken_in_full(
+    covered: Iterable[CoveredKeys], in_full: Iterable[KeyRange]
+) -> tuple[CoveredKeys, ...]:
+    """Update a backup's list of key ranges to show that the keys `in_full` were copied in full.
+
+    A restore does not need the base backup for those keys. Return the ranges `covered`, split so
+    that those keys have the start timestamp 0.
+    """
+    taken = KeySet.of(in_full)
+    found: list[CoveredKeys] = []
+    for each in covered:
+        own = taken.within(each.keys) if each.start_ts else NO_KEYS
+        found += (CoveredKeys(keys, 0, each.through) for keys in own.ranges)
+        found += (replace(each, keys=keys) for keys in (KeySet((each.keys,)) - own).ranges)
+    return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
 
 def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:

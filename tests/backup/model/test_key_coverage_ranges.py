@@ -14,6 +14,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.catalog.chain_coverage import taken_in_full
 
 CELLS = 7
 BOUNDS = [b"", *(b"%c" % (97 + number) for number in range(1, CELLS)), b""]
@@ -91,7 +92,7 @@ def test_keys_backed_up_in_full_are_not_marked_as_compared(
         for (a, b), start_ts in zip(cut, starts, strict=False)
     ]
     before = manners(covered)
-    found = manners(cover.taken_in_full(covered, keys_of(in_full).ranges))
+    found = manners(taken_in_full(covered, keys_of(in_full).ranges))
     assert found == [[(0, 90, False)] if c in in_full else before[c] for c in range(CELLS)]
 
 

@@ -14,11 +14,16 @@ from typing import Any
 
 import pytest
 from msgspec import structs
+from msgspec.structs import replace
 
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import AskCluster
 from bkctl.backup.parts import part
 from bkctl.backup.plan import tidb_safe_point as stored_safe_point
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.catalog.chain_coverage import link_of
+from bkctl.repository.catalog.loaded_chain import load_backup
+from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_real import ACKED as FIGURES
@@ -113,6 +118,34 @@ def test_incremental_backup_continues_from_a_sealed_one(dead3: list[Path], tmp_p
     # A chain as any other: merged, it is the full backup.
     merged = bkctl("merge", "--storage", storage, "--json", "--progress", "none")
     assert figures(merged.document) == figures(last), merged.stderr
+
+
+def test_ranges_that_a_store_read_in_full_replace_the_base(
+    taken: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert taken.seal().code == 0
+    keys = {name: ACKED[name] for name in ("start_key", "end_key")}
+    after = Fleet(
+        taken.stores, taken.storage, name="b", incremental=True, end_ts=END_TS + 1, **keys
+    )
+
+    def mark_in_full(plan, *_):
+        """Decide on the store, unknown to seal, that the ranges must be read in full."""
+        return replace(plan, ranges=tuple(replace(each, takes_all=True) for each in plan.ranges))
+
+    monkeypatch.setattr(part, "since_base", mark_in_full)
+    after.parts(0, 1, 0)
+    report = after.seal().document
+    assert report["total_kvs"] > 0
+    assert {each["start_ts"] for each in report["covered"]} == {0}
+
+    # Earlier versions recorded such ranges as incremental.
+    with open_storage(parse_storage(str(taken.storage))) as storage:
+        backup = load_backup(BackupDir(storage, "b"))
+        covered = tuple(replace(each, start_ts=END_TS) for each in backup.report.covered)
+        old_report = replace(backup.report, covered=covered)
+        link = link_of(backup.backup_dir, backup.meta, old_report, None)
+    assert all(link.in_full.has(file.keys) for file in backup.meta.files)
 
 
 def test_chain_continues_if_all_files_came_from_one_store(taken: Fleet) -> None:

@@ -196,3 +196,29 @@ def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
     done = part(dead3[0], storage, "0s")
     assert done.code == 0, done.stderr
     assert len(slow_runs) == len(list(storage.glob("*/backupmeta"))) == 1
+
+
+def test_a_late_store_withdraws_if_the_missed_round_is_sealed_after_it_opened_its_own(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def die(*_: object) -> None:
+        raise CancelledError(0)
+
+    storage = tmp_path / "repository"
+    for store in dead3[:2]:
+        with monkeypatch.context() as patch:
+            patch.setattr(register.Joining, "joined", die)
+            patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
+            assert part(store, storage, "1h").code >= 128
+    assert part(dead3[0], storage, "0s").code == 0
+    (sealed_meta,) = storage.glob("*/backupmeta")
+    hidden, run = sealed_meta.parent.rename(tmp_path / "missed"), run_round._Member.run
+
+    def seal_the_missed_round_and_run(member: run_round._Member) -> run_round.RoundOutcome:
+        hidden.rename(sealed_meta.parent)
+        return run(member)
+
+    monkeypatch.setattr(run_round._Member, "run", seal_the_missed_round_and_run)
+    late = part(dead3[2], storage, "0s")
+    assert (late.code, "came too late" in late.stderr) == (0, True), late.stderr
+    assert [path.parent for path in storage.glob("*/backup.lock")] == [sealed_meta.parent]
