@@ -107,6 +107,8 @@ class SourceOptions(Struct, frozen=True):
     - `warn`: a function that is called if the key file has unsafe permissions.
     - `read_limit`: the bytes per second that may be read from the store's files, or None.
     - `priority`: the CPU and I/O priority of the processes that read the store.
+    - `rebuilds`: whether a lost MANIFEST is rebuilt from the SST files. It requires `salvages`.
+    - `data_key`: a file with the unwrapped key of a store whose master key is in a KMS, or None.
     """
 
     path: Path
@@ -122,6 +124,8 @@ class SourceOptions(Struct, frozen=True):
     warn: Callable[[str], None] = _ignore_warning
     read_limit: int | None = None
     priority: Priority = Priority.AUTO
+    rebuilds: bool = False
+    data_key: Path | None = None
 
 
 class Source:
@@ -133,6 +137,7 @@ class Source:
     - `lineage`: RocksDB's state at that time, from which a later backup detects changes.
     - `unknown_files`: the SST files that the MANIFEST never mentions.
     - `blob_files`: Titan's blob files.
+    - `damage`: what was repaired or is in doubt, if the store was opened in salvage mode.
     - `lost`: the key ranges lost to corruption, if the store was opened in salvage mode.
     """
 
@@ -168,6 +173,7 @@ class Source:
             _close_dictionaries(layout)
             raise
         snapshot = self._view
+        self.damage = snapshot.damage
         self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files

@@ -27,6 +27,7 @@ class Recovery(str, Enum):
 
     STRICT = "strict"
     POINT_IN_TIME = "point-in-time"
+    REBUILD = "rebuild"
 
 
 class SourceAccess(OptionGroup, frozen=True):
@@ -165,6 +166,7 @@ class SourceAccess(OptionGroup, frozen=True):
                 warn=lambda message: log.warning("key_file", message),
                 read_limit=read_limit,
                 priority=self.priority,
+                rebuilds=self.recovery is Recovery.REBUILD,
             )
             for path in paths
         ]

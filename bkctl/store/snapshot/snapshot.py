@@ -20,7 +20,6 @@ snapshot's own SST files (`wal_replay`), so that no worker replays it or holds i
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -33,7 +32,8 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.datadir.layout import StoreLayout, newest_options
+from bkctl.store.datadir.damage import DamageLog
+from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import allow_descriptors, copy_prefix, is_open, unknown_files
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.read_policy import (
@@ -47,9 +47,9 @@ from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, outline, read_manifest
 from bkctl.store.format.manifest_writer import without_files
 from bkctl.store.format.version_state import FAMILY, Lineage
-from bkctl.store.format.wal_checks import check_logs
-from bkctl.store.format.wal_files import OpenLog, choose_wal_dir, close_logs, open_logs
+from bkctl.store.format.wal_files import OpenLog, close_logs
 from bkctl.store.snapshot.open_file_set import BlobPins, HeldFiles, NamedManifest
+from bkctl.store.snapshot.wal_copies import WalCopies
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ class StoreSnapshot:
         self._blobs = BlobPins(
             layout.db_dir, layout.at_rest, point_in_time=point_in_time, salvages=salvages
         )
+        self.damage = DamageLog()
+        self._wals = WalCopies(layout, self.damage, point_in_time=point_in_time, salvages=salvages)
         self.unknown_files: tuple[Path, ...] = ()
         self.is_live = is_open(layout.db_dir)
         self._logged = self._uncharged = 0
@@ -299,7 +301,7 @@ class StoreSnapshot:
                 # List these before reading the WAL sizes, so that the WAL covers any unfinished
                 # flush.
                 self.unknown_files = unknown_files(self.source, state.known_numbers)
-                logs = self._open_logs(state)
+                logs = self._wals.open(state)
                 stack.callback(close_logs, logs)
                 self._find_keys(manifest, state, logs)
             except CorruptionError:
@@ -313,7 +315,7 @@ class StoreSnapshot:
             # A recycled WAL file is overwritten in place once it is obsolete.
             if self._layout.recycles_wal and logs and moved_on():
                 return None
-            self._check_logs(state, logs)
+            self._logged = self._wals.check(state, logs, self.db_dir, self.open_copy)
         return state
 
     def _open_files(self, state: ManifestState) -> None:
@@ -326,19 +328,6 @@ class StoreSnapshot:
                 for file in state.live_files
             }
         )
-
-    def _open_logs(self, state: ManifestState) -> list[OpenLog]:
-        wal_dir, configured = self._layout.wal_dir, self._layout.configured_wal_dir
-        if configured is not None:
-            wal_dir = choose_wal_dir(wal_dir, configured, state.min_log_number)
-        logs = open_logs(wal_dir, state.min_log_number)
-        if not logs and not state.tracked_logs and not self._layout.is_wal_dir_given:
-            raise CorruptionError(
-                f"{wal_dir}: no write-ahead log found, although RocksDB always keeps one, so "
-                "recent writes may be missing; specify the WAL directory with --wal-dir (an "
-                "empty directory if this is a flushed copy without a WAL)"
-            )
-        return logs
 
     def _lineage(self) -> Lineage:
         """Summarize the MANIFEST and SST files, so that the next incremental backup can detect
@@ -356,26 +345,6 @@ class StoreSnapshot:
             {file.number: file.size for file in files},
             outline(files),
         )
-
-    def _check_logs(self, state: ManifestState, logs: list[OpenLog]) -> None:
-        """Validate the WAL copies and truncate them to their valid ends; raise CorruptionError."""
-        with temp_file_errors(self.db_dir):
-            kept = check_logs(
-                logs,
-                self.db_dir,
-                state,
-                point_in_time=self._point_in_time,
-                opened=self.open_copy,
-                options=newest_options(self.source)[0],
-            )
-            self._logged = max((log.next_sequence - 1 for log in kept), default=0)
-            # RocksDB also requires empty WAL files if the MANIFEST tracks them.
-            if not state.tracked_logs and not any(log.has_writes for log in kept):
-                kept = []
-            for log in kept:
-                os.truncate(log.copy, log.size)
-            for path in set(self.db_dir.glob("*.log")) - {log.copy for log in kept}:
-                path.unlink()
 
     def _fill(self, manifest: NamedManifest, descriptor: int, logs: list[OpenLog]) -> None:
         """Populate the snapshot: link the SST files, and copy the small, mutable files."""
