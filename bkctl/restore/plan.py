@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from bkctl.errors import UsageError
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
 from bkctl.maintain.fetch.download import PlannedFile, plan_parts
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import Hole
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_salvage import ChainSalvage
+from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
+from bkctl.repository.read.repaired_chain import Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
@@ -50,6 +56,8 @@ class RestoreRequest(Struct, frozen=True):
     - `rate_limit`: the maximum bytes per second for all fetches together.
     - `store_id`: selects the store if the repository has backups of several stores.
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
+    - `skips_damaged`: restore what survives in corrupt files; only for a restore into a directory.
+    - `work_dir`: where the repaired copies of such files are kept during the restore.
     """
 
     storage: StorageSpec
@@ -67,6 +75,8 @@ class RestoreRequest(Struct, frozen=True):
     rate_limit: int | None = None
     store_id: int | None = None
     partial: bool = False
+    skips_damaged: bool = False
+    work_dir: Path | None = None
 
 
 class RestorePlan(Struct, frozen=True):
@@ -81,6 +91,8 @@ class RestorePlan(Struct, frozen=True):
     - `limited_to`: the key range that the backups were limited to, if any.
     - `is_held`: the target directory is already up to date.
     - `warnings`: messages about other backups that were skipped in favor of this chain.
+    - `lost`, `damage`: with `--skip-damaged`, the keys that cannot be restored, and messages about
+      the damaged files.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -93,6 +105,8 @@ class RestorePlan(Struct, frozen=True):
     limited_to: KeyRange | None = None
     is_held: bool = False
     warnings: tuple[str, ...] = ()
+    lost: tuple[Loss, ...] = ()
+    damage: tuple[str, ...] = ()
 
     @property
     def end_ts(self) -> int:
@@ -110,8 +124,13 @@ class RestorePlan(Struct, frozen=True):
         return sum(planned.window is not None for planned in self.files)
 
 
-def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
+def make_restore_plan(
+    request: RestoreRequest, storage: Storage, salvage_dir: Path | None = None
+) -> RestorePlan:
     """Select the files to restore, and the keys to take from each file.
+
+    With `salvage_dir`, the needed files are read, and damaged ones are replaced by copies of their
+    surviving records in that directory.
 
     Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
@@ -128,8 +147,13 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
         check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, request.cipher)
     coverage = loaded.coverage
     requested = KeySet.of([KeyRange(request.start_key, request.end_key)])
+    salvage, lost, file_findings = None, list[Loss](), list[Finding]()
+    if salvage_dir is not None and not any(is_in_metadata(each) for each in findings):
+        salvage = ChainSalvage(ChainReader(loaded, request.cipher), salvage_dir)
+        findings, file_findings = [], findings
     if request.tables is not None and not findings:
-        requested &= _keys_of_tables(storage, request, loaded)
+        reader, lost = (None, []) if salvage is None else salvage.schema_reader()
+        requested &= _keys_of_tables(storage, request, loaded if reader is None else reader.chain)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         raise UsageError(
@@ -137,18 +161,25 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
             + (f" (and {len(holes) - 1} more)" if len(holes) > 1 else "")
             + (". Restore an earlier backup, or add --allow-gaps to restore without those keys")
         )
+    copies: Sequence[Mapping[str, Replacement | None]] = [{}] * len(loaded.backups)
+    if salvage is not None:
+        lost += salvage.examine(requested)
+        loaded, copies = salvage.reader().chain, salvage.repairs.replacements
+        coverage = loaded.coverage
     files: list[PlannedFile] = []
     left_out = 0
     # The files of a partial backup contain none of the lost keys, so they need no filtering.
     usables = [ALL_KEYS] * len(loaded.backups) if chain[0].facts.is_partial else coverage.usable
-    for each, usable in zip(loaded.backups, usables, strict=True):
+    for each, usable, own_copies in zip(loaded.backups, usables, copies, strict=True):
         wanted, is_plain = usable & requested, _has_plain_keys(each)
         for file in sorted(each.meta.files, key=lambda f: (file_column_family(f), f.start_key)):
             parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
             left_out += not parts
-            files += parts
+            files += (replace(part, repaired=own_copies.get(file.name)) for part in parts)
             for part in parts:
                 findings += _check_family(part, each.meta.is_raw_kv)
+    unrepaired = {each.shown_name for each in files if each.repaired is None}
+    findings += (each for each in file_findings if each.file in unrepaired)
     return RestorePlan(
         tuple(chain),
         tuple(files),
@@ -159,7 +190,14 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
         coverage.uncovered & requested,
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
         warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
+        lost=tuple(lost),
+        damage=() if salvage is None else tuple(salvage.warnings),
     )
+
+
+def is_in_metadata(finding: Finding) -> bool:
+    """Return whether a finding is about backupmeta, without which no file can be salvaged."""
+    return finding.file.endswith(f"/{META_NAME}")
 
 
 def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChain) -> KeySet:
@@ -172,9 +210,13 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
         (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), keys)
         for each, keys in zip(chain.backups, chain.coverage.usable, strict=True)
     ]
-    schemas = SchemaReader(partial(pairs_of_chain, layers))
     is_plain = any(map(_has_plain_keys, chain.backups))
-    tables = () if is_plain else tuple(tables_at_end(schemas, chain.backups[-1].backup_dir))
+    try:
+        schemas = SchemaReader(partial(pairs_of_chain, layers))
+        tables = () if is_plain else tuple(tables_at_end(schemas, chain.backups[-1].backup_dir))
+    except CorruptionError as e:
+        advice = "" if request.skips_damaged else f"; with --to, {SKIP_DAMAGED_ADVICE}"
+        raise DamagedBackupError(f"cannot read the table schemas for --filter: {e}{advice}") from e
     if not (tables or schemas.databases):
         raise UsageError(
             f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import sys
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
@@ -31,6 +33,8 @@ from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.chain_salvage import ChainSalvage
+    from bkctl.repository.read.lost_keys import Loss, TablesByKey
     from bkctl.repository.read.row_decoder import Entry
 
 HELP = """\
@@ -45,6 +49,9 @@ selects only its rows. Rows are shown as columns. --json prints keys and values 
 three lists: pairs, not_covered (ranges that no backup in the chain covers) and left (the range that
 remains after the limit).
 
+With --skip-damaged, the keys that survive in corrupt files are printed, and the lost key ranges are
+reported as warnings and in a fourth list, lost. The files are then read in full.
+
 \b
 Example:
   bkctl scan --start-key shop.orders_r --storage local:///backups
@@ -53,8 +60,8 @@ Example:
 
 \b
 Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option; 3 the
-backup does not cover some of the keys; 5 the backup is corrupt;
-129/130/143 interrupted.
+backup does not cover some of the keys; 5 the backup is corrupt; 8 keys are
+lost (--skip-damaged); 129/130/143 interrupted.
 """
 
 Limit = Annotated[
@@ -63,6 +70,13 @@ Limit = Annotated[
         "--limit", metavar="N", min=0, help="Maximum number of keys to print, or 0 for no limit."
     ),
 ]
+SkipDamaged = Annotated[
+    bool,
+    option(
+        "--skip-damaged", help="Skip corrupt data instead of failing, and list the skipped keys."
+    ),
+]
+_PARTIAL = 8
 
 
 def scan(
@@ -71,29 +85,43 @@ def scan(
     backups: BackupChoice,
     keys: KeysOfKeyspace,
     limit: Limit = 100,
+    skip_damaged: SkipDamaged = False,
     encryption: Encryption,
     output: Output,
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
     from bkctl.repository.read.chain_reader import open_chain
+    from bkctl.repository.read.chain_salvage import salvaging
+    from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     check_choice(backup, backups.at)
     keys.check_in_backup()  # report invalid options before reading the repository
     cipher = encryption.cipher()
-    with backups.open(cipher) as storage:
+    with backups.open(cipher) as storage, contextlib.ExitStack() as stack:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
         warn(reader)
+        stack.enter_context(advising_skip_damaged(is_set=skip_damaged))
+        salvage = stack.enter_context(salvaging(reader)) if skip_damaged else None
+        if salvage is not None:
+            reader = salvage.schema_reader()[0]
         if keys.named:
             start, end = keys.resolve_named_range(reader.named_keys(*keys.named))
         else:
             start, end = keys.window_of(None, None, is_raw=reader.newest[1].is_raw_kv)
-        found = _LimitedScan(reader, start, end, limit)
+        found = _LimitedScan(reader, start, end, limit, salvage)
         if output.json:
             _print_json(found)
         else:
             _print(found)
+        for message in () if salvage is None else salvage.warnings:
+            log.warning("note", message)
+        for each in found.lost:
+            log.warning("lost", f"lost: {found.tables.describe(each)}")
         if missing := found.not_covered():
             log.warning("not_covered", f"no backup in the chain covers keys {missing}")
+        if found.lost:
+            raise typer.Exit(_PARTIAL)
+        if missing:
             raise typer.Exit(NOT_COVERED)
 
 
@@ -104,19 +132,41 @@ class _LimitedScan:
     backed up.
     """
 
-    def __init__(self, reader: ChainReader, start: bytes, end: bytes, limit: int) -> None:
+    def __init__(
+        self,
+        reader: ChainReader,
+        start: bytes,
+        end: bytes,
+        limit: int,
+        salvage: ChainSalvage | None,
+    ) -> None:
         self._reader, self._start, self._end, self._limit = reader, start, end, limit
+        self.salvage = salvage
         self.next_key: bytes | None = None
+        self.lost: list[Loss] = []
 
     def read(self) -> Iterator[Entry]:
         """Yield the key-value entries of the range, up to the limit.
 
         If more keys follow, `next_key` is set to the first of them.
         """
-        found = self._reader.scan(self._start, self._end)
+        if self.salvage is None:
+            found = self._reader.scan(self._start, self._end)
+        else:
+            found = self.salvage.scan(self._start, self._end, self.lost)
         yield from with_rows(self._reader, islice(found, min(self._limit, sys.maxsize) or None))
         if (more := next(found, None)) is not None:
             self.next_key = more.key
+            self.lost = [each for each in self.lost if each.keys.start_key < more.key]
+
+    @cached_property
+    def tables(self) -> TablesByKey:
+        """The lookup of the tables that lost keys belong to."""
+        from bkctl.repository.read.lost_keys import TablesByKey
+        from bkctl.tidb.schema.table_names import TableNames
+
+        is_raw = self._reader.newest[1].is_raw_kv
+        return TablesByKey({} if is_raw else TableNames.of(self._reader.tables()).tables)
 
     def not_covered(self) -> KeySet:
         """Return the scanned key ranges that were not included in any backup of
@@ -167,5 +217,16 @@ def _print_json(found: _LimitedScan) -> None:
         for name, ranges in (("not_covered", missing), ("left", found.left())):
             rows = [(start.hex().upper(), end.hex().upper()) for start, end in ranges]
             yield name, OutputRows(("start_key", "end_key"), rows)
+        if found.salvage is not None:
+            lost = [
+                (
+                    each.keys.start_key.hex().upper(),
+                    each.keys.end_key.hex().upper(),
+                    found.tables.of(each.keys),
+                    each.reason,
+                )
+                for each in found.lost
+            ]
+            yield "lost", OutputRows(("start_key", "end_key", "tables", "reason"), lost)
 
     print_json_lists(lists())

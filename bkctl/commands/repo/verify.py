@@ -23,7 +23,7 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
-from bkctl.commands.runtime.table_names import load_table_names
+from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
@@ -219,8 +219,12 @@ def verify(
                 if len(several) == 1:
                     raise
                 found.append(failed_verification(name, level, e))
+            if found[-1].damaged_keys:
+                load_table_names(spec, name, cipher)
+                found[-1] = _with_tables(found[-1])
             if not output.json:
-                if found[-1].status != "ok" or found[-1].holes or found[-1].uncovered:
+                has_keys = found[-1].status != "ok" or found[-1].holes or found[-1].uncovered
+                if has_keys and not found[-1].damaged_keys:
                     load_table_names(spec, name, cipher)
                 _print(Page.of_stdout(), found[-1])
     documents = [verification.to_json_dict() for verification in found]
@@ -231,6 +235,13 @@ def verify(
     code = _exit_code(found)
     if code:
         raise typer.Exit(code)
+
+
+def _with_tables(found: Verification) -> Verification:
+    """Add the names of the tables that have keys in the damaged files."""
+    tables = tables_by_key()
+    names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}
+    return structs.replace(found, damaged_tables=tuple(sorted(names)))
 
 
 def _remote_cluster(
@@ -368,6 +379,9 @@ def _print(page: Page, found: Verification) -> None:
     for damage in found.damages[:_MAX_SHOWN]:
         page.line(f"  {with_names(str(damage))}")
     _print_rest(page, len(found.damages) - _MAX_SHOWN)
+    for table in found.damaged_tables[:_MAX_SHOWN]:
+        page.line(f"  affected table: {table}")
+    _print_rest(page, len(found.damaged_tables) - _MAX_SHOWN)
     for error in found.errors[:_MAX_SHOWN]:
         page.line(f"  error: {with_names(str(error))}")
     _print_rest(page, len(found.errors) - _MAX_SHOWN)

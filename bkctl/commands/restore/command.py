@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -33,7 +34,7 @@ from bkctl.commands.restore.to_cluster import IntoCluster, into_cluster, record_
 from bkctl.commands.restore.to_tidb import IntoTidb, into_tidb
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.commands.runtime.table_names import load_table_names
+from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.terminal import log
@@ -66,6 +67,7 @@ with --rename, new names (docs/undo.md). A table gets its final name only when i
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
 directory appears atomically when the restore is complete, and not at all if the backup is corrupt.
+With --skip-damaged, it is created from the data that survives, and the lost keys are listed.
 
 If a restore into a directory fails or is killed, the downloaded files stay in DIR.bkctl-tmp-...,
 and the next restore to DIR reuses them. Remove that directory if you will not retry. --update
@@ -90,7 +92,7 @@ Example:
 Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
 or --verify found different data; 8 --tidb skipped tables that it cannot
-restore; 129/130/143 interrupted.
+restore, or keys are lost (--skip-damaged); 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
@@ -134,6 +136,13 @@ class Directory(OptionGroup, frozen=True):
         option(
             "--update",
             help="Update a previously restored --to directory, downloading only missing files.",
+        ),
+    ] = False
+    skip_damaged: Annotated[
+        bool,
+        option(
+            "--skip-damaged",
+            help="Restore what survives in a corrupt backup into --to, and list the lost keys.",
         ),
     ] = False
 
@@ -207,8 +216,15 @@ def restore(
     if tidb.rename and tidb.tidb is None:
         raise UsageError("--rename applies only to tables restored through TiDB; specify --tidb")
     pd = _target_pd(ctx, cluster.pd, directory.to)
+    skips_damaged = directory.skip_damaged and pd is None and not directory.update
+    if directory.skip_damaged and not skips_damaged and not value_origin(ctx, "skip_damaged"):
+        raise UsageError(
+            "--skip-damaged applies only to a restore into a new directory, so it cannot be used "
+            "with --pd or --update. To load the surviving rows into a cluster, use bkctl export "
+            "--skip-damaged"
+        )
     cipher = encryption.cipher()
-    first, last = _window(keys, backups, backup or name, cipher)
+    first, last = _window(keys, backups, backup or name, cipher, skips_damaged=skips_damaged)
     request = RestoreRequest(
         storage=backups.spec(cipher),
         target=Path() if pd is not None else required("--to", directory.to),
@@ -225,6 +241,8 @@ def restore(
         update=directory.update,
         rate_limit=parse_rate_limit(fetching.rate_limit),
         store_id=backups.store_id,
+        skips_damaged=skips_damaged,
+        work_dir=fetching.work_dir,
     )
     if pd is not None:
         into = cluster.request(request, pd, tls.make(), fetching.work_dir)
@@ -252,13 +270,35 @@ def restore(
                 f"{option_name} applies only to a restore into a running cluster; specify "
                 f"--pd instead of --to, or remove {option_name}"
             )
-    findings = _plan(request, output.json) if dry_run else _restore(request, progress, output.json)
+    if dry_run:
+        findings, is_partial = _plan(request, output.json), False
+    else:
+        result = _restore(request, progress, output.json)
+        findings, is_partial = result.findings, bool(result.plan.lost)
     if findings:
+        _advise(request, findings)
         raise typer.Exit(5)
+    if is_partial:
+        raise typer.Exit(8)
+
+
+def _advise(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
+    """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
+    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
+    from bkctl.restore.plan import is_in_metadata
+
+    if not (request.skips_damaged or any(map(is_in_metadata, findings))):
+        first = "restore into a new directory without --update, and " if request.update else ""
+        log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")
 
 
 def _window(
-    keys: KeysOfKeyspace, backups: BackupChoice, name: str | None, cipher: Cipher | None
+    keys: KeysOfKeyspace,
+    backups: BackupChoice,
+    name: str | None,
+    cipher: Cipher | None,
+    *,
+    skips_damaged: bool,
 ) -> tuple[bytes, bytes]:
     """Convert --start-key and --end-key into the start and end of the key range to restore.
 
@@ -268,10 +308,13 @@ def _window(
     keys.check_in_backup()  # report invalid options before reading the repository
     if keys.named:
         from bkctl.repository.read.chain_reader import open_chain
+        from bkctl.repository.read.chain_salvage import salvaging
 
         with backups.open(cipher) as storage:
             reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
-            return keys.resolve_named_range(reader.named_keys(*keys.named))
+            with salvaging(reader) if skips_damaged else nullcontext() as salvage:
+                reader = reader if salvage is None else salvage.schema_reader()[0]
+                return keys.resolve_named_range(reader.named_keys(*keys.named))
     if keys.keyspace is None:
         return keys.window()
     from bkctl.repository.catalog.listing import read_catalog
@@ -325,7 +368,7 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
     return plan.findings
 
 
-def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> tuple[Finding, ...]:
+def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> RestoreResult:
     from bkctl.restore.directory.run import restore as restore_backup
     from bkctl.ui.progress.transfer import TransferLine
 
@@ -336,7 +379,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
     finally:
         line.close()
     _warn(request, result.plan)
-    status = "damaged" if result.findings else "ok"
+    status = "damaged" if result.findings else "partial" if result.plan.lost else "ok"
     document = _document(result.target, result.plan, result.findings, status)
     document["how"] = {how.value: count for how, count in result.counts}
     document["seconds"] = result.seconds
@@ -345,14 +388,16 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
         print_json(document)
     else:
         _print_result(Page.of_stdout(), result)
-    return result.findings
+    return result
 
 
 def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     from bkctl.repository.backupmeta.key_set import KeySet
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
-    if plan.holes or plan.uncovered or plan.limited_to:
+    for message in plan.damage:
+        log.warning("note", message)
+    if plan.holes or plan.uncovered or plan.limited_to or plan.lost:
         load_table_names(request.storage, plan.chain[-1].name, request.cipher)
     for hole in plan.holes:
         log.warning("gaps", f"some keys are not restored: {hole}")
@@ -378,7 +423,18 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
 def _document(
     target: Path, plan: RestorePlan, findings: tuple[Finding, ...], status: str
 ) -> dict[str, object]:
+    tables = tables_by_key()
+    lost = [
+        {
+            "start_key": each.keys.start_key.hex().upper(),
+            "end_key": each.keys.end_key.hex().upper(),
+            "tables": tables.of(each.keys),
+            "reason": each.reason,
+        }
+        for each in plan.lost
+    ]
     return {
+        **({"lost": lost} if lost else {}),
         "to": str(target),
         "status": status,
         "backups": [backup.name for backup in plan.chain],
@@ -431,6 +487,9 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
     if plan.left_out:
         parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")
+    tables = tables_by_key()
+    for each in plan.lost:
+        page.line(f"  lost    {tables.describe(each)}")
 
 
 def _print_findings(page: Page, findings: tuple[Finding, ...]) -> None:

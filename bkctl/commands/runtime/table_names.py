@@ -6,11 +6,20 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
+from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.repository.read.lost_keys import TablesByKey
     from bkctl.storage.url import StorageSpec
+
+
+def tables_by_key() -> TablesByKey:
+    """Return a lookup by key range of the loaded table names; it is empty with `--redact`."""
+    from bkctl.repository.read.lost_keys import TablesByKey
+
+    return TablesByKey({} if redaction.is_on() else naming.all_table_names())
 
 
 def load_table_names(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:

@@ -6,12 +6,14 @@ range; with `--skip-damaged` the row is skipped instead, and listed in a separat
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from bkctl.backup.worker.uploader import PendingFile, Saver
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.export.formats.arrow import TooNarrowError
@@ -24,6 +26,7 @@ from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.table_boundaries import by_part
+from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
@@ -92,8 +95,49 @@ class RowFiles:
             if table is None or (self._task.file_format != "sql" and table.is_computed):
                 continue
             for segment in piece.segments:
-                for entries, values in long_values.of(segment):
-                    self._write_entries(table, entries, values)
+                self._write_segment(table, segment, long_values)
+
+    def _write_segment(
+        self, table: ExportedTable, segment: EntrySegment, long_values: LongValues
+    ) -> None:
+        """Write entries with their values. With --skip-damaged, skip those whose value is lost."""
+        pending = [segment]
+        while pending:
+            segment, done = pending.pop(), 0
+            fetched = long_values.of(segment)
+            while done < len(segment):
+                try:
+                    entries, values = next(fetched)
+                except CorruptionError as e:
+                    rest = segment.slice(done, len(segment))
+                    row = self._skip_lost_value(table, rest, e)
+                    pending += (rest.slice(row + 1, len(rest)), rest.slice(0, row))
+                    break
+                self._write_entries(table, entries, values)
+                done += len(entries)
+                del values  # free them before the next values are read
+
+    def _skip_lost_value(
+        self, table: ExportedTable, entries: EntrySegment, error: CorruptionError
+    ) -> int:
+        """List the entry whose value `error` is about as skipped, and return its position.
+
+        Raise the error if it is not about one entry, or if --skip-damaged is not set.
+        """
+        if error.raw_key is None:
+            raise error
+        if not self._task.skips_damaged:
+            advised = CorruptionError(f"{error}; pass --skip-damaged to skip corrupt rows")
+            advised.raw_key = error.raw_key
+            raise advised from None
+        prefix = DATA_PREFIX + encode(error.raw_key)
+        row = bisect_left(range(len(entries)), prefix, key=entries.keys.__getitem__)
+        if row == len(entries) or not entries.keys[row].startswith(prefix):
+            raise error
+        is_row = table is not self._tables.pairs
+        name = _row_name(table, error.raw_key) if is_row else f"key {error.raw_key.hex().upper()}"
+        self._damaged.append(f"{name}: {error}")
+        return row
 
     def write_raw(self, keys: ByteStrings, values: ByteStrings) -> None:
         """Write a batch of RawKV key-value pairs."""

@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import DamagedBackupError
+from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
+from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
+from bkctl.repository.read.repaired_chain import Repairs
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.db.database import Database
@@ -28,9 +30,15 @@ class ChainView(Database):
     a store's RocksDB.
     """
 
-    def __init__(self, spec: StorageSpec, names: Sequence[str], cipher: Cipher | None) -> None:
+    def __init__(
+        self,
+        spec: StorageSpec,
+        names: Sequence[str],
+        cipher: Cipher | None,
+        repairs: Repairs | None = None,
+    ) -> None:
         self._storage = open_storage(spec)
-        self._names, self._cipher = names, cipher
+        self._names, self._cipher, self._repairs = names, cipher, repairs
         self._opened: dict[str, ChainRecords] = {}
 
     def close(self) -> None:
@@ -57,22 +65,30 @@ class ChainView(Database):
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
         if family not in self._opened:
-            self._opened[family] = ChainRecords(self._storage, self._names, family, self._cipher)
-        return ChainColumns(self._opened[family], lower, upper)
+            self._opened[family] = ChainRecords(
+                self._storage, self._names, family, self._cipher, self._repairs
+            )
+        advice = f"; {SKIP_DAMAGED_ADVICE}" if self._repairs is None else ""
+        return ChainColumns(self._opened[family], lower, upper, advice)
 
 
 class ChainColumns(ColumnScan):
     """A scan that reads one column family of a backup chain in batches of keys and values."""
 
-    def __init__(self, records: ChainRecords, lower: bytes, upper: bytes) -> None:
-        self._records, self._end = records, upper
+    def __init__(self, records: ChainRecords, lower: bytes, upper: bytes, advice: str = "") -> None:
+        """Start the scan; `advice` is appended to errors about corrupt or missing files."""
+        self._records, self._end, self._advice = records, upper, advice
         self._rows: ChainScan = records.scan(_without_ts(lower), upper)
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         try:
             return self._rows.take()
         except NotFoundError as e:
-            raise DamagedBackupError(f"a file of the backup is missing: {e}") from None
+            raise DamagedBackupError(
+                f"a file of the backup is missing: {e}{self._advice}"
+            ) from None
+        except CorruptionError as e:
+            raise DamagedBackupError(f"{e}{self._advice}") from None
 
     def take_stored(self) -> Stored | None:
         """Return the next batch of keys and values, or None at the end of the scan."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections.abc import Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -30,6 +31,9 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
+from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
+from bkctl.repository.read.repaired_chain import Repairs
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit
@@ -54,9 +58,16 @@ class ChainContents:
     lost: tuple[str, ...] = ()
 
     def __init__(
-        self, spec: StorageSpec, reader: ChainReader, request: ExportRequest, cipher: Cipher | None
+        self,
+        spec: StorageSpec,
+        reader: ChainReader,
+        request: ExportRequest,
+        cipher: Cipher | None,
+        salvage: ChainSalvage | None = None,
     ) -> None:
         """Select the tables and key ranges to export from the backup chain that `reader` reads.
+
+        With `salvage`, the keys that damaged files have lost are skipped and listed in `lost`.
 
         Raise UsageError if the chain does not have the requested data.
         """
@@ -65,7 +76,9 @@ class ChainContents:
         self.backups, self.end_ts = reader.backups, reader.end_ts
         self._is_raw, self._api_version = meta.is_raw_kv, meta.api_version
         self.has_plain_keys = has_plain_keys(self._is_raw, self._api_version)
-        schemas = Schemas() if self._is_raw else schemas_at_end(reader)
+        schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
+        with advising_skip_damaged(is_set=salvage is not None):
+            schemas = Schemas() if self._is_raw else schemas_at_end(schema_reader)
         self.tables, self.databases = tables_to_export(
             schemas, request, is_raw=self._is_raw, api_version=self._api_version
         )
@@ -82,6 +95,25 @@ class ChainContents:
         self.notes += self._gaps(reader)
         keys = self.tables.keys & reader.coverage.complete_keys
         self.ranges = [_to_backup_range(each, self.has_plain_keys) for each in keys.ranges]
+        self._repairs: Repairs | None = None
+        if salvage is not None:
+            self._skip_damaged(salvage, keys, lost_schemas)
+
+    def _skip_damaged(self, salvage: ChainSalvage, keys: KeySet, lost_schemas: list[Loss]) -> None:
+        """Repair the damaged files that have `keys`, and list the keys that are lost."""
+        losses = [
+            Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
+            for each in lost_schemas
+        ]
+        losses += salvage.examine(keys - SCHEMA_KEYS if lost_schemas else keys)
+        tables = TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
+        self.lost = tuple(map(tables.describe, losses))
+        self.notes += salvage.warnings
+        self._repairs = salvage.repairs
+        if losses:
+            # A resumed export must not keep files that were written with other keys missing.
+            bounds = [(each.keys.start_key, each.keys.end_key) for each in losses]
+            self.settings["lost_keys"] = hashlib.sha256(repr(bounds).encode()).hexdigest()
 
     def size_of(self, brange: BackupRange) -> int:
         return self._sizes.of(brange)
@@ -112,6 +144,7 @@ class ChainContents:
                 chain=self.backups,
                 chain_storage=self._spec,
                 chain_cipher=self._cipher,
+                chain_repairs=self._repairs,
             )
             context.listener.started(len(ranges), None, executor.staff(len(ranges)))
             try:
@@ -169,7 +202,12 @@ def chain_contents(
     with open_storage(spec) as storage:
         check_apart_from_backups(request.to, spec, storage)
         reader = open_chain(storage, name, at, store_id=store_id, cipher=cipher)
-        yield ChainContents(spec, reader, request, cipher)
+        with (
+            salvaging(reader, request.work_dir)
+            if request.skips_damaged
+            else contextlib.nullcontext()
+        ) as salvage:
+            yield ChainContents(spec, reader, request, cipher, salvage)
 
 
 def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:

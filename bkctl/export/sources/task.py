@@ -12,11 +12,17 @@ if TYPE_CHECKING:
     from bkctl.backup.worker.messages import RangeOutput
     from bkctl.backup.worker.uploader import PendingFile, Saver
     from bkctl.regions.plan import BackupRange
+    from bkctl.repository.read.repaired_chain import Repairs
     from bkctl.store.db.database import Database
 
 
 class ExportTask(ExportSettings, frozen=True):
-    """A worker task that writes key ranges as CSV, SQL or Parquet files."""
+    """A worker task that writes key ranges as CSV, SQL or Parquet files.
+
+    `chain_repairs` is set if a backup chain is read with `--skip-damaged`.
+    """
+
+    chain_repairs: Repairs | None = None
 
     @property
     def reused_codec(self) -> str:
@@ -51,4 +57,4 @@ class ExportTask(ExportSettings, frozen=True):
     def open_view(self, view: int) -> Database:
         if self.chain_storage is None:
             return super().open_view(view)
-        return ChainView(self.chain_storage, self.chain, self.chain_cipher)
+        return ChainView(self.chain_storage, self.chain, self.chain_cipher, self.chain_repairs)

@@ -43,6 +43,7 @@ from bkctl.storage.base import NotFoundError, RandomReader, Storage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.repository.read.repaired_chain import Replacement
 
 _CHUNK = 4 << 20
 _MIN_CHUNK = 16 << 10
@@ -57,6 +58,7 @@ class PlannedFile(Struct, frozen=True):
     - `object_name`: the file's name in the storage.
     - `part`: the range of user keys that is needed, or None if the entire file is needed.
     - `window`: the same range as `part`, encoded as RocksDB keys `[lower, upper)`.
+    - `repaired`: a local copy of a damaged file's surviving records, to be read in its place.
     """
 
     number: int
@@ -66,6 +68,7 @@ class PlannedFile(Struct, frozen=True):
     family: str
     window: tuple[bytes, bytes] | None = None
     part: KeyRange | None = None
+    repaired: Replacement | None = None
 
     @property
     def keys(self) -> KeyRange:
@@ -213,6 +216,10 @@ class FileFetcher:
     def _link_or_copy(self, planned: PlannedFile, path: Path) -> FetchMethod:
         """Link or copy a file, and compare its size and hash with what backupmeta says."""
         file = planned.file
+        if planned.repaired is not None:
+            with planned.repaired.open() as reader:
+                self._copy(reader, path, file)
+            return FetchMethod.REWRITTEN
         if not file.cipher_iv and self._link(planned.object_name, path):
             _check_size(file, path.stat().st_size)
             if self._verify:

@@ -82,6 +82,8 @@ class Verification(Struct, frozen=True):
     - `uncovered`: the keys that the backup chain never covered.
     - `part_read`: set if only a subset of the files was read.
     - `notices`: informational messages.
+    - `damaged_keys`: the key ranges of the corrupt or missing SST files.
+    - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
     """
 
     name: str
@@ -96,6 +98,8 @@ class Verification(Struct, frozen=True):
     uncovered: KeySet = NO_KEYS
     part_read: PartRead | None = None
     notices: tuple[str, ...] = ()
+    damaged_keys: KeySet = NO_KEYS
+    damaged_tables: tuple[str, ...] = ()
 
     @property
     def status(self) -> str:
@@ -120,6 +124,8 @@ class Verification(Struct, frozen=True):
             ],
             "seconds": self.seconds,
         }
+        if self.damaged_tables:
+            document["damaged_tables"] = list(self.damaged_tables)
         if self.part_read is not None:
             document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
         if self.notices:
@@ -269,10 +275,12 @@ class Verifier:
         damages += missing
         if not self._allow_gaps:
             damages += (Finding(REPORT_NAME, None, hole) for hole in holes)
+        damaged_files = {damage.file for damage in damages}
+        files = () if meta is None else meta.files
         return Verification(
             name=name,
             level=self._level,
-            files=len(meta.files) if meta is not None else 0,
+            files=len(files),
             checked_bytes=sum(result.checked_bytes for result in results),
             # The size check, the content check and the comparison may report the same finding.
             damages=tuple(dict.fromkeys(damages)),
@@ -283,6 +291,7 @@ class Verifier:
             uncovered=uncovered,
             part_read=part_read,
             notices=_extra_files_notice(description.extra_files),
+            damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
         )
 
     def _verify_log(

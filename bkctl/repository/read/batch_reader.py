@@ -26,6 +26,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.format.manifest import LiveFile
@@ -52,13 +53,22 @@ class ChainRecords:
     """
 
     def __init__(
-        self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
+        self,
+        storage: Storage,
+        names: Iterable[str],
+        family: str,
+        cipher: Cipher | None,
+        repairs: Repairs | None = None,
     ) -> None:
         """Load the metadata of the backups in `names`, which are ordered oldest first.
+
+        With `repairs`, only the surviving data of a damaged chain is read.
 
         Raise CorruptionError for a corrupt backup and UsageError for a missing one.
         """
         chain = load_chain(storage, list(names))
+        if repairs is not None:
+            chain = RepairedChain(chain, repairs)
         self._layers = [
             _RecordLayer(
                 backup.backup_dir,

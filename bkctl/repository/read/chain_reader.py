@@ -49,6 +49,7 @@ from bkctl.repository.read.backup_reader import (
     version_in_chain,
     versions_of_chain,
 )
+from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
 from bkctl.storage.base import NotFoundError, Storage
@@ -105,13 +106,23 @@ class ChainReader:
         warnings: tuple[str, ...] = (),
     ) -> None:
         layers = chain.backups
-        self._chain, self._layers, self._cipher = chain, layers, cipher
+        self.chain, self._layers, self.cipher = chain, layers, cipher
         self.passed_over, self.warnings = passed_over, warnings
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
         """Changes if any backup of the chain is replaced by another one of the same name."""
         self._contents = [self._open_versions(layer) for layer in layers]
+
+    def with_chain(self, chain: RepairedChain) -> ChainReader:
+        """Return a reader of the same backups that reads the repaired `chain` instead."""
+        return ChainReader(chain, self.cipher, self.passed_over, self.warnings)
+
+    def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
+        """Yield in order the keys that backups after the one at index `number` put or delete."""
+        layers = self._usable_layers()[number + 1 :]
+        for _, version in versions_of_chain(layers, keys.start_key, keys.end_key):
+            yield version.key
 
     @property
     def all_warnings(self) -> list[str]:
@@ -134,14 +145,14 @@ class ChainReader:
             each if each.cf else replace(each, cf=file_column_family(each)) for each in meta.files
         ]
         if not meta.is_raw_kv:
-            return BackupSnapshot(layer.backup_dir, files, self._cipher)
+            return BackupSnapshot(layer.backup_dir, files, self.cipher)
         if len(families := {each.cf for each in files}) > 1:
             cf_names = ", ".join(sorted(families))
             raise UsageError(
                 f"{where} cannot be read: it has RawKV data of several column families ({cf_names})"
             )
         version, end_ts = meta.api_version, self.end_ts
-        return RawSnapshot(layer.backup_dir, files, self._cipher, version, end_ts)
+        return RawSnapshot(layer.backup_dir, files, self.cipher, version, end_ts)
 
     def get(self, raw_key: bytes) -> Answer:
         """Return the value or status that one raw user key has at the end of the backup chain.
@@ -208,7 +219,7 @@ class ChainReader:
         layers: list[tuple[Versions, KeySet]] = []
         # Computing the coverage takes storage requests, so skip it if there are no meta keys.
         if not self.newest[1].is_raw_kv and any(keys.meets(each.keys) for each in self.files):
-            is_lone = len(self._layers) == 1
+            is_lone = len(self._layers) == 1 and not isinstance(self.chain, RepairedChain)
             layers = [(self._contents[0], keys)] if is_lone else self._usable_layers()
         return SchemaReader(partial(pairs_of_chain, layers))
 
@@ -259,7 +270,7 @@ class ChainReader:
     @property
     def coverage(self) -> ChainCoverage:
         """Which keys the backup chain can restore, and from which backup each is read."""
-        return self._chain.coverage
+        return self.chain.coverage
 
     def _explain_not_covered(self, raw_key: bytes) -> str:
         report = self._layers[0].report if self.is_partial else None
@@ -283,13 +294,13 @@ class ChainReader:
         except NotFoundError as e:
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
         except CorruptionError as e:
-            if self._cipher is not None:
+            if self.cipher is not None:
                 for layer in self._layers:
                     check_key(
                         layer.backup_dir.where,
                         layer.backup_dir.open_file,
                         layer.meta.files,
-                        self._cipher,
+                        self.cipher,
                     )
             raise DamagedBackupError(str(e)) from e
 

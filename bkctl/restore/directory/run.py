@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from msgspec import Struct
@@ -23,6 +24,7 @@ from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, ReadyFile
 from bkctl.maintain.fetch.local_files import FETCHED, LocalFileCache
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
+from bkctl.process.folders import PrivateFolder
 from bkctl.restore.directory.manifest import write_record
 from bkctl.restore.directory.target_dir import (
     TargetDirectory,
@@ -54,14 +56,16 @@ class RestoreResult(Struct, frozen=True):
 
 
 def plan_restore(request: RestoreRequest) -> RestorePlan:
-    """Return the plan for a restore into a directory, without reading any data file.
+    """Return the plan for a restore into a directory, without changing anything.
+
+    Data files are read only with `--skip-damaged`, to find the lost keys.
 
     Raise UsageError for an invalid target, backup or key range, and StorageError if the repository
     cannot be read.
     """
     target = check_target(request, _local_root(request.storage))
-    with open_storage(request.storage) as storage:
-        return _plan(request, storage, target)
+    with open_storage(request.storage) as storage, _salvage_dir(request) as salvage_dir:
+        return _plan(request, storage, target, salvage_dir)
 
 
 def restore(
@@ -83,8 +87,9 @@ def restore(
     with (
         ValidatingStoreBuilder(request.jobs if request.verify else 0) as workshop,
         open_storage(request.storage) as storage,
+        _salvage_dir(request) as salvage_dir,
     ):
-        plan = _plan(request, storage, target)
+        plan = _plan(request, storage, target, salvage_dir)
         findings, counts = plan.findings, dict.fromkeys(FetchMethod, 0)
         if not findings and not plan.is_held:
             with building(target, notify) as folder:
@@ -95,7 +100,7 @@ def restore(
                 hashes = _hashes_by_inode(ready)
                 findings = findings or workshop.build(ready, folder.path / "db")
                 if not findings:
-                    if request.tables is None:
+                    if request.tables is None and not plan.lost:
                         write_record(folder.path / "db", planned_contents(plan, request), hashes)
                     publish(folder.path / "db", target)
                     folder.close()
@@ -103,8 +108,17 @@ def restore(
     return RestoreResult(plan, target.path, findings, tuple(counts.items()), seconds)
 
 
-def _plan(request: RestoreRequest, storage: Storage, target: TargetDirectory) -> RestorePlan:
-    plan = make_restore_plan(request, storage)
+def _salvage_dir(request: RestoreRequest) -> AbstractContextManager[Path | None]:
+    """Return a temporary directory for repaired files, if `--skip-damaged` is set."""
+    if not request.skips_damaged:
+        return nullcontext()
+    return PrivateFolder("bkctl-salvage-", request.work_dir)
+
+
+def _plan(
+    request: RestoreRequest, storage: Storage, target: TargetDirectory, salvage_dir: Path | None
+) -> RestorePlan:
+    plan = make_restore_plan(request, storage, salvage_dir)
     is_held = not plan.findings and target.is_up_to_date(planned_contents(plan, request))
     return replace(plan, is_held=is_held)
 

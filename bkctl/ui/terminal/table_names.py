@@ -29,6 +29,11 @@ def table_name(table_id: int) -> str | None:
     return None if _known is None else _known.tables.get(table_id)
 
 
+def all_table_names() -> dict[int, str]:
+    """Return the name of each known table or partition by its ID."""
+    return {} if _known is None else _known.tables
+
+
 def index_name(table_id: int, index_id: int) -> str | None:
     """Return the name of an index, or None if it is unknown."""
     return None if _known is None else _known.indexes.get((table_id, index_id))

@@ -1,0 +1,95 @@
+"""Present a damaged backup chain as an intact one that has only the surviving data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.chain_coverage import ChainCoverage, ChainLink
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
+from bkctl.storage.base import RandomReader
+from bkctl.storage.local import LocalStorage
+
+
+class Replacement(Struct, frozen=True):
+    """A local SST file that is read in place of a damaged one, and its backupmeta entry."""
+
+    path: Path
+    file: BackupFile
+
+    def open(self) -> RandomReader:
+        """Open the file, which is encrypted if the damaged one is."""
+        with LocalStorage(self.path.parent) as storage:
+            return storage.open(self.path.name)
+
+
+class Repairs(Struct, frozen=True):
+    """How to read each backup of a damaged chain, oldest first.
+
+    - `replacements`: the copy of each damaged file by name, or None if no record survives.
+    - `hidden`: the keys not to read from the backup, because a newer backup has lost their changes.
+    """
+
+    replacements: tuple[Mapping[str, Replacement | None], ...]
+    hidden: tuple[KeySet, ...]
+
+
+class RepairedDir(BackupDir):
+    """A backup's directory in which damaged SST files are read from their repaired copies."""
+
+    def __init__(self, original: BackupDir, replacements: Mapping[str, Replacement | None]) -> None:
+        self.name, self._storage = original.name, original._storage
+        self._original, self._replacements = original, replacements
+
+    @property
+    def where(self) -> str:
+        return self._original.where
+
+    def object_name(self, file_name: str) -> str:
+        return self._original.object_name(file_name)
+
+    def entry_of(self, file: BackupFile) -> BackupFile | None:
+        """Return the entry that describes `file` as it is read, or None if it is entirely lost."""
+        if file.name not in self._replacements:
+            return file
+        copy = self._replacements[file.name]
+        return None if copy is None else copy.file
+
+    def open_file(self, file_name: str, end: int = 0, size: int = 0) -> RandomReader:
+        copy = self._replacements.get(file_name)
+        return self._original.open_file(file_name, end, size) if copy is None else copy.open()
+
+
+class RepairedChain(LoadedChain):
+    """A backup chain whose readers get only the data that survives, and none that is outdated."""
+
+    def __init__(self, chain: LoadedChain, repairs: Repairs) -> None:
+        self._chain, self._repairs = chain, repairs
+        self.backups = tuple(map(_repaired, chain.backups, repairs.replacements))
+
+    @cached_property
+    def links(self) -> list[ChainLink]:
+        return self._chain.links
+
+    @cached_property
+    def coverage(self) -> ChainCoverage:
+        coverage = self._chain.coverage
+        layers = zip(coverage.usable, self._repairs.hidden, strict=True)
+        return replace(coverage, usable=tuple(usable - hidden for usable, hidden in layers))
+
+
+def _repaired(backup: LoadedBackup, replacements: Mapping[str, Replacement | None]) -> LoadedBackup:
+    if not replacements:
+        return backup
+    backup_dir = RepairedDir(backup.backup_dir, replacements)
+    meta = replace(
+        backup.meta, files=tuple(filter(None, map(backup_dir.entry_of, backup.meta.files)))
+    )
+    return LoadedBackup(backup_dir, replace(backup.stored, meta=meta), backup.report)
