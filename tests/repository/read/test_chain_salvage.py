@@ -1,0 +1,186 @@
+"""Test that a damaged backup chain yields its surviving keys, and that the others are listed."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_salvage import salvaging
+from bkctl.repository.read.lost_keys import Loss, TablesByKey
+from bkctl.sst.read.reader import FileReader, SstReader
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.tablecodec import table_prefix
+from tests.support.handmade_backups import MadeBackup, put, write_record
+
+Rows = dict[bytes, bytes]
+Damage = Callable[[Path], object]
+
+
+def key(number: int) -> bytes:
+    return b"key%05d" % number
+
+
+class Chain:
+    """A chain whose backups are added one by one. `rows` is the state at its end."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.names, self.rows = path, list[str](), Rows()
+        self._random = random.Random(1)
+
+    def add(self, sizes: dict[int, int | None], *, without_value: int = -1) -> dict[str, Path]:
+        """Add a backup with values of these sizes, or deletes; return its files by family."""
+        start_ts = 100 * len(self.names)
+        made = MadeBackup(self.path, start_version=start_ts, end_version=start_ts + 100)
+        writes, values = [], []
+        for number, size in sizes.items():
+            if size is None:
+                self.rows.pop(key(number), None)
+                writes.append((versioned_key(key(number), start_ts + 9), write_record(b"D", 5)))
+                continue
+            value = self.rows[key(number)] = self._random.randbytes(size)
+            writes.append(
+                put(key(number), start_ts + 9, None if size > 255 else value, start_ts + 5)
+            )
+            if size > 255 and number != without_value:
+                values.append((versioned_key(key(number), start_ts + 5), value))
+        for family, records in (("write", writes), ("default", values)):
+            if records:
+                made.add(family, records)
+        made.publish()
+        self.names.append(f"b{len(self.names)}")
+        folder = made.folder.rename(made.repository / self.names[-1])
+        return {file.cf: folder / file.name for file in made.files}
+
+    def salvage(self) -> tuple[Rows, list[Loss]]:
+        """Return what is saved and lost, after checking that the two account for every row."""
+        with LocalStorage(self.path / "repo") as storage:
+            reader = ChainReader(load_chain(storage, self.names))
+            with salvaging(reader, self.path) as salvage:
+                losses = salvage.examine(ALL_KEYS)
+                saved = dict(salvage.reader().pairs(b"", b""))
+        lost = KeySet.of(each.keys for each in losses)
+        assert saved == {name: value for name, value in self.rows.items() if name not in lost}
+        return saved, losses
+
+
+def flip(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 0xFF
+    path.write_bytes(data)
+
+
+def flip_block(path: Path, number: int = 1) -> int:
+    """Corrupt a data block, and return the number of its records."""
+    with FileReader(path) as reader:
+        sst = SstReader(reader, "")
+        handle = list(sst.blocks())[number]
+        count = len(sst.read_entries(handle)[0])
+    flip(path, handle.offset + 20)
+    return count
+
+
+def flip_index(path: Path) -> None:
+    with FileReader(path) as reader:
+        offset = SstReader(reader, "").index_handle.offset
+    flip(path, offset + 2)
+
+
+@pytest.fixture
+def chain(tmp_path: Path) -> Chain:
+    return Chain(tmp_path)
+
+
+@pytest.mark.parametrize("block", [0, 1, -1])
+@pytest.mark.parametrize(("family", "size"), [("write", 200), ("default", 300)])
+def test_a_corrupt_block_loses_only_its_keys(
+    chain: Chain, family: str, size: int, block: int
+) -> None:
+    count = flip_block(chain.add(dict.fromkeys(range(600), size))[family], block)
+    saved, losses = chain.salvage()
+    assert (len(saved), len(losses)) == (600 - count, 1)
+
+
+@pytest.mark.parametrize("family", ["write", "default"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        flip_index,
+        lambda path: flip(path, -1),
+        lambda path: flip(path, -14),
+        lambda path: os.truncate(path, path.stat().st_size - 100),
+    ],
+    ids=["index", "magic number", "footer padding", "truncated metadata"],
+)
+def test_damage_outside_the_data_blocks_loses_nothing(
+    chain: Chain, family: str, damage: Damage
+) -> None:
+    damage(chain.add({number: 200 + number % 2 * 100 for number in range(600)})[family])
+    assert chain.salvage() == (chain.rows, [])
+
+
+def test_a_truncated_file_keeps_its_first_blocks(chain: Chain) -> None:
+    path = chain.add(dict.fromkeys(range(1000), 200))["write"]
+    os.truncate(path, path.stat().st_size // 2)
+    saved, (loss,) = chain.salvage()
+    assert 300 < len(saved) < 500
+    assert loss.keys == KeyRange(max(saved) + b"\0", b"")
+
+
+def test_a_replaced_file_is_not_trusted(chain: Chain, tmp_path: Path) -> None:
+    other = Chain(tmp_path / "other").add(dict.fromkeys(range(10), 11))["write"]
+    other.replace(chain.add(dict.fromkeys(range(10), 10))["write"])
+    assert chain.salvage()[0] == {}
+
+
+def test_a_missing_default_file_loses_only_the_long_values(chain: Chain) -> None:
+    chain.add({1: 10, 2: 300, 3: 300, 4: 10, 5: 300})["default"].unlink()
+    saved, losses = chain.salvage()
+    assert list(saved) == [key(1), key(4)]
+    assert [each.keys.start_key for each in losses] == [key(2), key(5)]
+
+
+def test_a_value_that_an_intact_file_lacks_loses_only_its_key(chain: Chain) -> None:
+    chain.add(dict.fromkeys(range(5), 300), without_value=2)
+    assert [each.keys for each in chain.salvage()[1]] == [KeyRange(key(2), key(2) + b"\0")]
+
+
+def test_lost_changes_are_not_served_from_an_older_backup(chain: Chain) -> None:
+    chain.add(dict.fromkeys(range(1200), 10))
+    count = flip_block(chain.add(dict.fromkeys(range(0, 1200, 2), 200))["write"])
+    assert len(chain.salvage()[0]) == 1200 - 2 * count - 1
+
+
+def test_a_lost_value_is_not_served_from_an_older_backup(chain: Chain) -> None:
+    chain.add(dict.fromkeys(range(5), 10))
+    chain.add({1: 300, 3: 300})["default"].unlink()
+    assert list(chain.salvage()[0]) == [key(0), key(2), key(4)]
+
+
+def test_lost_values_that_a_newer_backup_replaces_do_not_matter(chain: Chain) -> None:
+    chain.add({1: 300, 2: 300, 3: 10})["default"].unlink()
+    chain.add({1: 10, 2: None})
+    assert chain.salvage() == (chain.rows, [])
+
+
+def test_newer_keys_survive_in_the_lost_range_of_an_older_backup(chain: Chain) -> None:
+    chain.add(dict.fromkeys(range(5), 10))["write"].unlink()
+    chain.add({1: 10, 3: None})
+    assert list(chain.salvage()[0]) == [key(1)]
+
+
+def test_a_lost_range_is_described_with_its_tables() -> None:
+    tables = TablesByKey({5: "shop.a", 7: "shop.b", 9: "shop.c"})
+    keys = KeyRange(table_prefix(5) + b"_r", table_prefix(9))
+    assert tables.of(keys) == ["shop.a", "shop.b"]
+    assert tables.of(replace(keys, end_key=b"")) == ["shop.a", "shop.b", "shop.c"]
+    assert tables.of(KeyRange(b"m", b"n")) == []
+    assert tables.describe(Loss(keys, "why")).startswith("tables shop.a, shop.b: keys [74")
