@@ -153,6 +153,11 @@ def make_restore_plan(
         findings, file_findings = [], findings
     if request.tables is not None and not findings:
         reader, lost = (None, []) if salvage is None else salvage.schema_reader()
+        if reader is not None and lost and not reader.tables():
+            raise DamagedBackupError(
+                "--filter: cannot select tables, because TiDB's schemas are lost "
+                f"({lost[0].reason}) and backupmeta has none; omit --filter"
+            )
         requested &= _keys_of_tables(storage, request, loaded if reader is None else reader.chain)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:

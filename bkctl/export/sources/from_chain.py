@@ -17,7 +17,7 @@ from bkctl.backup.model.context import Claimed, RunContext
 from bkctl.backup.model.range_progress import subtract_spans
 from bkctl.backup.phases import staging_folder
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
@@ -79,6 +79,11 @@ class ChainContents:
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         with advising_skip_damaged(is_set=salvage is not None):
             schemas = Schemas() if self._is_raw else schemas_at_end(schema_reader)
+        if lost_schemas and request.tables is not None and not schemas.tables:
+            raise DamagedBackupError(
+                "--filter: cannot select tables, because TiDB's schemas are lost "
+                f"({lost_schemas[0].reason}) and backupmeta has none; omit --filter"
+            )
         self.tables, self.databases = tables_to_export(
             schemas, request, is_raw=self._is_raw, api_version=self._api_version
         )
@@ -106,6 +111,7 @@ class ChainContents:
             for each in lost_schemas
         ]
         losses += salvage.examine(keys - SCHEMA_KEYS if lost_schemas else keys)
+        losses.sort(key=lambda each: each.keys.start_key)
         tables = TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
         self.lost = tuple(map(tables.describe, losses))
         self.notes += salvage.warnings
