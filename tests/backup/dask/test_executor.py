@@ -379,7 +379,7 @@ def test_ranges_fail_when_their_store_has_no_worker_left(
     lost, *_ = workers(*(f"store-{store_id}=2" for store_id in STORE_IDS))
 
     def lose(event: str) -> None:
-        if event == "range_started":
+        if event == "range_done":
             lost.process.kill()
 
     listener = Quiet(lose)
