@@ -6,6 +6,7 @@ RocksDB opens the store only in subprocesses, so a corrupt store cannot crash th
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -15,11 +16,18 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import require_families
+from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import StoreLayout, locate
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, StoreIdent, parse_store_ident
+from bkctl.store.datadir.store_ident import (
+    API_V1,
+    API_V1TTL,
+    IDENT_KEY,
+    StoreIdent,
+    parse_store_ident,
+)
 from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage, Span
@@ -158,7 +166,11 @@ class Source:
         returns true.
         """
         layout = self._layout = locate(
-            options.path, options.wal_dir, options.master_key, options.warn
+            options.path,
+            options.wal_dir,
+            options.master_key,
+            options.warn,
+            salvages=options.salvages,
         )
         self.options = options
         self._replayer = replayer or Replayer(is_cancelled)
@@ -179,7 +191,11 @@ class Source:
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
             if options.salvages:
-                self.lost = (*heal(snapshot), *lost_values(snapshot.lost_blobs))
+                self.lost = (
+                    *heal(snapshot, rebuilds=options.rebuilds),
+                    *lost_values(snapshot.lost_blobs),
+                )
+                self._note_lost_ident()
             self._replayer.pinned(snapshot)
             if not self._replayer.is_led:
                 if self._replayer.has_work(snapshot):
@@ -190,6 +206,17 @@ class Source:
             self.close()
             raise
 
+    def _note_lost_ident(self) -> None:
+        """Give up the Region records if they may be useless because the store's ID is lost."""
+        if self.options.rebuilds and self.options.store_id is None:
+            for keys in self.lost:
+                is_default = keys.family == "default" and not keys.only_values
+                if is_default and keys.lower <= IDENT_KEY < keys.upper:
+                    self.damage.lose_regions(
+                        f"{keys.why}; this file held the store's ID, which --store-id can supply"
+                    )
+                    return
+
     def _identify(self) -> None:
         """Read the store's identity and column families; the logs must have been replayed."""
         self._replayer.close()
@@ -197,9 +224,13 @@ class Source:
         with self._locating_crash():
             facts = self._inspector.open(self._view.db_dir, self.path)
         self.families, self.last_sequence = facts.families, facts.last_sequence
-        self._has_regions = facts.has_regions
+        self._has_regions = facts.has_regions and not self.damage.has_lost_regions
         ident = facts.ident
-        self.ident = StoreIdent() if ident is None else parse_store_ident(ident, self.path)
+        self.ident = (
+            StoreIdent(store_id=self.options.store_id or 0)
+            if ident is None
+            else parse_store_ident(ident, self.path)
+        )
         self._find_api_version(self.options.api_version)
 
     @contextlib.contextmanager
@@ -230,7 +261,8 @@ class Source:
         """
         self.is_ttl_known = True
         if given is None and self.ident.api_version == API_V1:
-            config = read_tikv_config(self.path)
+            repairs = self.damage.repairs if self.options.salvages else None
+            config = read_tikv_config(self.path, repairs)
             self.is_ttl_known = config is not None
             given = API_V1TTL if config is not None and config.enable_ttl else API_V1
         if given is not None:
@@ -318,6 +350,8 @@ class Source:
 
     def raft_records(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over `[lower, upper)` of the raft CF; raise SourceError if that CF is missing."""
+        if self.damage.has_lost_regions:
+            return iter(())
         return self.records("raft", lower, upper)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -344,15 +378,33 @@ def _pinned(
         from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 
         kind = EncryptedSnapshot
-    return kind(
-        layout,
-        options.work_dir,
-        is_cancelled,
-        point_in_time=options.point_in_time,
-        salvages=options.salvages,
-        read_limit=options.read_limit,
-        priority=options.priority,
-    )
+    with _advising(layout, options):
+        return kind(
+            layout,
+            options.work_dir,
+            is_cancelled,
+            point_in_time=options.point_in_time,
+            salvages=options.salvages,
+            rebuilds=options.rebuilds,
+            read_limit=options.read_limit,
+            priority=options.priority,
+        )
+
+
+@contextlib.contextmanager
+def _advising(layout: StoreLayout, options: SourceOptions) -> Iterator[None]:
+    """Add the options that help to an error about the store's CURRENT file or MANIFEST."""
+    try:
+        yield
+    except CorruptionError as e:
+        named = re.match(
+            rf"{re.escape(str(layout.db_dir))}/(?:titandb/)?(CURRENT|MANIFEST)", str(e)
+        )
+        if named is None or options.salvages:
+            raise
+        if named.group(1) == "CURRENT":
+            raise type(e)(f"{e}; use --skip-damaged to read the newest valid MANIFEST") from None
+        raise type(e)(f"{e}; to read the store without this file, use {REBUILD_OPTIONS}") from None
 
 
 def _close_dictionaries(layout: StoreLayout) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.read.reader import SstReader
+from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.open_store import Source
 
 
@@ -26,7 +27,8 @@ def check_untracked_ssts(source: Source) -> None:
             raise CorruptionError(
                 f"{path}: this SST file contains {what}, but {source.manifest.name} does not list "
                 "it: the MANIFEST is truncated or is an old copy; use --recovery point-in-time "
-                "to back up only the data that the MANIFEST lists"
+                "to back up only the data that the MANIFEST lists, or "
+                f"{REBUILD_OPTIONS} to read all files"
             )
 
 

@@ -6,6 +6,8 @@ from msgspec import Struct
 
 DATA_START, DATA_END = b"z", b"{"
 """The bounds of all user data among the keys that RocksDB stores."""
+REBUILD_OPTIONS = "--skip-damaged --recovery rebuild"
+"""The options that error messages advise if a store's metadata is lost."""
 
 
 class UncertainKeys(Struct, frozen=True):
@@ -25,8 +27,21 @@ class DamageLog:
 
     - `repairs`: a message for each corrupt or missing file that was worked around without any loss.
     - `uncertain`: the key ranges for which the store's data may not be current.
+    - `has_lost_regions`: whether the store is read without its Region records and Raft log.
     """
 
     def __init__(self) -> None:
         self.repairs: list[str] = []
         self.uncertain: list[UncertainKeys] = []
+        self.has_lost_regions = False
+
+    def lose_regions(self, why: str) -> None:
+        """Give up the Region records and the Raft log, which makes all keys uncertain."""
+        self.has_lost_regions = True
+        self.uncertain.append(
+            UncertainKeys(
+                f"{why}; all keys are read without Region records and without the Raft log, so "
+                "recent writes may be missing, and rows that were deleted, or moved to another "
+                "store, can reappear"
+            )
+        )

@@ -9,7 +9,7 @@ The relevant contents of a TiKV data directory:
       tablets/             one RocksDB per Region (partitioned engine), not supported
       raft/ raft-engine/ snap/ import/   not read by this package
 
-Any other directory that contains a CURRENT file is treated as a RocksDB directory.
+Any other directory that contains a CURRENT file or a MANIFEST is treated as a RocksDB directory.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class StoreLayout(Struct, frozen=True):
       Whichever of the two WAL directories has the live WAL files is used.
     - `is_wal_dir_given`: whether the user specified `wal_dir`.
     - `at_rest`: the source of the files' encryption keys, or None if no file is encrypted.
+    - `options`: the text of the newest OPTIONS file, or "".
+    - `repairs`: a message for each corrupt file that was worked around.
     """
 
     db_dir: Path
@@ -53,6 +55,8 @@ class StoreLayout(Struct, frozen=True):
     configured_wal_dir: Path | None = None
     is_wal_dir_given: bool = False
     at_rest: AtRest | None = None
+    options: str = ""
+    repairs: tuple[str, ...] = ()
 
 
 def locate(
@@ -60,13 +64,16 @@ def locate(
     wal_dir: Path | None = None,
     master_key: Path | None = None,
     warn: Callable[[str], None] = lambda message: None,
+    *,
+    salvages: bool = False,
 ) -> StoreLayout:
     """Find the database and write-ahead log (WAL) directories of the store at `path`.
 
     `path` is a TiKV data directory or a RocksDB directory. `wal_dir` overrides the WAL directory,
     which is otherwise the database directory or the one named in the newest OPTIONS file.
     `master_key` is the key file of an encrypted store, and `warn` is called if other users can read
-    or change a master key file.
+    or change a master key file. With `salvages`, CURRENT may be missing, and the OPTIONS file,
+    TiKV's configuration and `file.dict` may be corrupt.
 
     Raise SourceError if `path` is not a RocksDB database that bkctl can read. Raise CorruptionError
     if the encryption dictionaries are corrupt.
@@ -80,7 +87,7 @@ def locate(
             f"{path}: not a directory; specify the TiKV data directory or its db/ subdirectory"
         )
     try:
-        return _locate(path, wal_dir, master_key, warn)
+        return _locate(path, wal_dir, [] if salvages else None, master_key, warn)
     except OSError as e:
         raise SourceError(unreadable(e.filename or path, e)) from None
 
@@ -115,59 +122,86 @@ def stores_in(path: Path) -> list[Path]:
     Return an empty list if `path` is itself a store.
     """
     try:
-        if (path / "CURRENT").exists() or (path / "db").exists():
+        if _is_database(path) or (path / "db").exists():
             return []
-        return sorted(each for each in path.iterdir() if (each / "db" / "CURRENT").is_file())
+        return sorted(each for each in path.iterdir() if _is_data_directory(each))
     except OSError:
         return []
 
 
 def _db_dir(path: Path) -> Path:
-    return path if (path / "CURRENT").exists() else path / "db"
+    if (path / "CURRENT").exists():
+        return path
+    return path if _is_database(path) and not _is_data_directory(path) else path / "db"
+
+
+def _is_database(path: Path) -> bool:
+    """Return whether `path` is a RocksDB directory, even one without CURRENT and MANIFEST."""
+    if os.path.exists(path / "CURRENT"):
+        return True
+    try:
+        return any(re.fullmatch(r"(MANIFEST|OPTIONS)-\d+|IDENTITY", n) for n in os.listdir(path))
+    except OSError:
+        return False
 
 
 def _locate(
-    path: Path, wal_dir: Path | None, master_key: Path | None, warn: Callable[[str], None]
+    path: Path,
+    wal_dir: Path | None,
+    repairs: list[str] | None,
+    master_key: Path | None,
+    warn: Callable[[str], None],
 ) -> StoreLayout:
     db_dir = _db_dir(path)
-    if not (db_dir / "CURRENT").exists():
+    if not (db_dir / "CURRENT").exists() and (repairs is None or not _is_database(db_dir)):
+        if _is_database(db_dir):
+            raise SourceError(
+                f"{db_dir}: the store's CURRENT file is missing; use --skip-damaged to read the "
+                "store with its newest valid MANIFEST"
+            )
         if (path / "tablets").is_dir():
             raise SourceError(
                 f"{path}: cannot read a partitioned store (tablets/), in which each Region is a "
                 "separate RocksDB; back it up through the running cluster with br"
             )
-        manifests = any(name.startswith("MANIFEST-") for name in os.listdir(path))
-        problem = (
-            "the store's CURRENT file is missing"
-            if manifests
-            else "not a RocksDB directory (no CURRENT file)"
-        )
+        problem = "not a RocksDB directory (no CURRENT file)"
         near = next(filter(_is_data_directory, [path.parent, *sorted(path.iterdir())]), None)
         directory_to_use = (
-            "the TiKV data directory or its db/ subdirectory"
-            if manifests or near is None
-            else f"{near}"
+            "the TiKV data directory or its db/ subdirectory" if near is None else f"{near}"
         )
         raise SourceError(f"{path}: {problem}; specify {directory_to_use}")
-    at_rest = _open_dictionaries(db_dir, master_key, warn)
-    options = _newest_options(db_dir, at_rest)
+    at_rest = _open_dictionaries(db_dir, master_key, warn, repairs)
+    try:
+        options = _newest_options(db_dir, at_rest, is_checked=repairs is None)
+    except CorruptionError as e:
+        # Unless `file.dict` is corrupt, the error is in `key.dict`, which all files need.
+        if repairs is None or at_rest is None or not at_rest.is_salvaged:
+            raise
+        options = ""
+        repairs.append(f"{e}; the OPTIONS file is ignored")
+    if repairs is not None and options and "[DBOptions]" not in options:
+        repairs.append(f"{db_dir / newest_options(db_dir)[1]}: the file is corrupt, and is ignored")
+    rest = at_rest, options, tuple(repairs or ())
     recycles = _recycles(options)
     if wal_dir is None:
         configured = _configured_wal_dir(db_dir, options)
-        return StoreLayout(db_dir, db_dir, recycles, configured, at_rest=at_rest)
+        return StoreLayout(db_dir, db_dir, recycles, configured, False, *rest)
     if not wal_dir.is_dir():
         raise SourceError(
             f"{wal_dir}: no such directory; set --wal-dir to the directory of the write-ahead logs"
         )
-    return StoreLayout(db_dir, wal_dir, recycles, is_wal_dir_given=True, at_rest=at_rest)
+    return StoreLayout(db_dir, wal_dir, recycles, None, True, *rest)
 
 
 def _is_data_directory(path: Path) -> bool:
-    return os.path.exists(path / "db" / "CURRENT")  # also False if access is denied
+    return _is_database(path / "db")  # also False if access is denied
 
 
 def _open_dictionaries(
-    db_dir: Path, master_key: Path | None, warn: Callable[[str], None]
+    db_dir: Path,
+    master_key: Path | None,
+    warn: Callable[[str], None],
+    repairs: list[str] | None = None,
 ) -> AtRest | None:
     """Open the store's encryption dictionaries; return None if no file is encrypted."""
     folder = next((f for f in (db_dir.parent, db_dir) if _has_dictionaries(f)), None)
@@ -175,7 +209,7 @@ def _open_dictionaries(
         return None
     from bkctl.store.encryption.dictionary import AtRest
 
-    at_rest = AtRest(folder, db_dir, master_key, warn)
+    at_rest = AtRest(folder, db_dir, master_key, warn, repairs=repairs)
     if at_rest.encrypts:
         return at_rest
     at_rest.close()
@@ -186,7 +220,7 @@ def _has_dictionaries(folder: Path) -> bool:
     return any((folder / name).exists() for name in _DICTIONARIES)
 
 
-def _newest_options(db_dir: Path, at_rest: AtRest | None) -> str:
+def _newest_options(db_dir: Path, at_rest: AtRest | None, *, is_checked: bool) -> str:
     number, name = newest_options(db_dir)
     if not number:
         return ""
@@ -194,7 +228,7 @@ def _newest_options(db_dir: Path, at_rest: AtRest | None) -> str:
     if at_rest is None:
         return read_small(path, _MAX_OPTIONS).decode("utf-8", "replace")
     text = at_rest.read_small(path, _MAX_OPTIONS).decode("utf-8", "replace")
-    if "[DBOptions]" not in text:
+    if is_checked and "[DBOptions]" not in text:
         raise CorruptionError(
             f"{path}: not a valid OPTIONS file after decryption with its entry in {at_rest.path}: "
             "one of the two files is corrupt, or they were copied at different times"

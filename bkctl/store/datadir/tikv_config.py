@@ -40,15 +40,23 @@ class TikvConfig(Struct, frozen=True):
     kms_key: str = ""
 
 
-def read_tikv_config(db_dir: Path) -> TikvConfig | None:
+def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
     """Read `last_tikv.toml` from `db_dir` or its parent; return None if neither has it.
 
-    Raise SourceError if the file cannot be read.
+    Raise SourceError if the file cannot be read. If the list `repairs` is given, add a message to
+    it instead, and return None.
     """
     for folder in (db_dir.parent, db_dir):
         path = folder / NAME
         if path.exists():
-            return _parse(path)
+            try:
+                return _parse(path)
+            except SourceError:
+                if repairs is None:
+                    raise
+                message = f"{path}: the TiKV configuration cannot be read, and is ignored"
+                if message not in repairs:
+                    repairs.append(message)
     return None
 
 

@@ -36,11 +36,13 @@ class AtRestPlace(Struct, frozen=True):
     - `folder`: the directory with TiKV's `file.dict` and `key.dict`.
     - `db_dir`: the RocksDB directory.
     - `master_key`: the master key file that the user specified, if any.
+    - `salvages`: whether `file.dict` and TiKV's configuration may be corrupt.
     """
 
     folder: Path
     db_dir: Path
     master_key: Path | None
+    salvages: bool = False
 
 
 class AtRest:
@@ -49,17 +51,26 @@ class AtRest:
     The keys come from TiKV's `file.dict` and `key.dict`, which are in the directory `folder`.
     """
 
-    def __init__(self, folder: Path, db_dir: Path, master_key: Path | None, warn: Warn) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        db_dir: Path,
+        master_key: Path | None,
+        warn: Warn,
+        *,
+        repairs: list[str] | None = None,
+    ) -> None:
         """Read TiKV's list of encrypted files, `file.dict`, from the directory `folder`.
 
         `db_dir` is the RocksDB directory. `master_key` is the master key file, or None to use the
         one in TiKV's configuration. `warn` is called if a key file has unsafe permissions. Raise
-        CorruptionError or SourceError if `file.dict` cannot be read.
+        CorruptionError or SourceError if `file.dict` cannot be read. If the list `repairs` is
+        given, corruption is worked around where possible, and described in that list.
         """
-        self.place = AtRestPlace(folder, db_dir, master_key)
-        config = read_tikv_config(db_dir)
+        self.place = AtRestPlace(folder, db_dir, master_key, salvages=repairs is not None)
+        config = read_tikv_config(db_dir, repairs)
         keys = MasterKeys(master_key, config, warn)
-        self._files = FileDictionary(folder / FILE_DICT, keys)
+        self._files = FileDictionary(folder / FILE_DICT, keys, repairs)
         self._keys = KeyDictionary(folder / KEY_DICT, keys)
         self._finder = PathFinder(folder, db_dir, "" if config is None else config.data_dir)
         self._files.refresh()
@@ -73,6 +84,11 @@ class AtRest:
     def path(self) -> Path:
         """The path of `file.dict`, for messages."""
         return self._files.path
+
+    @property
+    def is_salvaged(self) -> bool:
+        """Whether `file.dict` is corrupt, so that entries may be missing or wrong."""
+        return self._files.is_salvaged
 
     def refresh(self) -> None:
         """Load the changes that a running TiKV has made to `file.dict`.

@@ -27,6 +27,7 @@ from bkctl.codec.proto.strict import has_unknown_fields, parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular
 from bkctl.store.encryption.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
+from bkctl.store.encryption.file_dict_salvage import remaining_entries
 from bkctl.store.encryption.master_key import MasterKeys
 
 FILE_DICT = "file.dict"
@@ -43,8 +44,12 @@ class FileDictionary:
     A running TiKV keeps changing the file, so the entries are those of the last `refresh`.
     """
 
-    def __init__(self, path: Path, master_keys: MasterKeys) -> None:
-        self.path = path
+    def __init__(
+        self, path: Path, master_keys: MasterKeys, repairs: list[str] | None = None
+    ) -> None:
+        """Prepare to read `path`; with `repairs`, corruption is noted there instead of raised."""
+        self.path, self._repairs = path, repairs
+        self.is_salvaged = False
         self._master_keys = master_keys
         # Kept open so that its inode number is not reused for another file.
         self._file: BinaryIO | None = None
@@ -60,6 +65,32 @@ class FileDictionary:
 
     def refresh(self) -> None:
         """Read new entries; raise CorruptionError or SourceError if the file cannot be read."""
+        if self.is_salvaged:
+            return
+        try:
+            self._refresh()
+        except CorruptionError as e:
+            if self._repairs is None or self._file is None:
+                raise
+            self._salvage(self._file, str(e).partition("; ")[0])
+            if not self._infos:
+                raise
+        else:
+            # A corrupt length makes a record in the middle look like a truncated last one.
+            if self._repairs is not None and self._is_log and self._file is not None:
+                rest = self._read(self._read_to, os.fstat(self._file.fileno()).st_size)
+                if remaining_entries(rest):
+                    self._salvage(
+                        self._file, f"{self.path}: corrupt record at offset {self._read_to}"
+                    )
+
+    def _salvage(self, file: BinaryIO, problem: str) -> None:
+        assert self._repairs is not None
+        self._infos = remaining_entries(self._read(0, os.fstat(file.fileno()).st_size))
+        self.is_salvaged = True
+        self._repairs.append(f"{problem}; the remaining entries of the file dictionary are used")
+
+    def _refresh(self) -> None:
         try:
             file = self._file
             if file is None or not os.path.samestat(os.fstat(file.fileno()), os.stat(self.path)):

@@ -81,11 +81,20 @@ def empty_manifest(state: ManifestState, next_file: int) -> Iterator[bytes]:
 
     New files are numbered from `next_file`. Keys use the bytewise comparator.
     """
+    return write_records(_families(state, next_file))
+
+
+def whole_manifest(state: ManifestState, next_file: int) -> Iterator[bytes]:
+    """Yield a MANIFEST with the column families and SST files of `state`."""
+    return write_records(chain(_families(state, next_file), map(_addition, state.live_files)))
+
+
+def _families(state: ManifestState, next_file: int) -> list[bytes]:
     last = max(family.id for family in state.family_logs)
     edits = [_family(family) for family in sorted(state.family_logs, key=lambda family: family.id)]
     ends = [(_NEXT_FILE, next_file), (_LAST_SEQUENCE, state.last_sequence), (_MAX_FAMILY, last)]
     edits[0] += b"".join(tag + encode_uvarint(number) for tag, number in ends)
-    yield from write_records(edits)
+    return edits
 
 
 def _family(family: ColumnFamily) -> bytes:

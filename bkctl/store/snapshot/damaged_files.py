@@ -17,6 +17,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.snapshot import StoreSnapshot
@@ -74,11 +75,11 @@ def _readable(reader: FileReader, offset: int, length: int) -> bytes:
     return b""
 
 
-def heal(snapshot: StoreSnapshot) -> tuple[LostKeys, ...]:
+def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, ...]:
     """Check all files of a store snapshot, remove corrupt parts, and return the lost key ranges.
 
-    Raise CorruptionError if Region metadata is lost, and StorageError if there is no space for the
-    repaired copies.
+    If Region metadata is lost, raise CorruptionError; with `rebuilds`, record that in the
+    snapshot's `damage` instead. Raise StorageError if there is no space for the repaired copies.
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
@@ -89,11 +90,15 @@ def heal(snapshot: StoreSnapshot) -> tuple[LostKeys, ...]:
             dropped.append(file)
             ends = file.smallest_key, file.largest_key + b"\0"
             found = [LostKeys(file.family, *ends, str(e))]
-        lost += found
-        if found and file.family == _REGIONS:
+        if not found or file.family != _REGIONS:
+            lost += found
+        elif rebuilds:
+            snapshot.damage.lose_regions(f"{found[0].why}; this file held Region metadata")
+        else:
             raise CorruptionError(
                 f"{found[0].why}; this file held the store's Region metadata, without which "
-                "current data cannot be distinguished from stale data, so nothing can be salvaged"
+                "current data cannot be distinguished from stale data; to read all keys anyway, "
+                f"use {REBUILD_OPTIONS}"
             )
     if dropped:
         snapshot.drop_files(dropped)
@@ -121,6 +126,8 @@ def _heal_file(snapshot: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
             raise CorruptionError(str(e).replace(str(path), display_path)) from None
         if damage:
             snapshot.replace_file(file.name, Patch(reader, display_path).pieces(damage))
+    if damage.filters:
+        snapshot.damage.repairs.append(f"{display_path}: a filter block is corrupt, and is ignored")
     for block in damage.blocks:
         why = block.what.replace(str(path), display_path)
         yield LostKeys(file.family, block.lower, block.upper + b"\0", why)

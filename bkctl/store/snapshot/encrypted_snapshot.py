@@ -25,9 +25,10 @@ from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.footer import is_magic
+from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.memfd import MemoryFile, remove_memory_leftovers
-from bkctl.store.datadir.open_and_link import read_file_chunks
+from bkctl.store.datadir.open_and_link import is_open, read_file_chunks
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
@@ -58,6 +59,7 @@ class EncryptedSnapshot(StoreSnapshot):
         *,
         point_in_time: bool = False,
         salvages: bool = False,
+        rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
     ) -> None:
@@ -69,6 +71,8 @@ class EncryptedSnapshot(StoreSnapshot):
         """
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
+        # The keys of a running store can be missing for a moment, which another attempt resolves.
+        self._gives_up_files = salvages and not is_open(layout.db_dir)
         self._work_dir, self._is_cancelled = work_dir, is_cancelled
         self._in_memory: dict[Path, MemoryFile] = {}
         self._own_cipher = random_cipher()
@@ -79,6 +83,7 @@ class EncryptedSnapshot(StoreSnapshot):
             is_cancelled,
             point_in_time=point_in_time,
             salvages=salvages,
+            rebuilds=rebuilds,
             read_limit=read_limit,
             priority=priority,
         )
@@ -152,41 +157,55 @@ class EncryptedSnapshot(StoreSnapshot):
             if file.name not in self.lost:
                 end = max(0, file.size - _MAGIC_SIZE)
                 is_plain = is_magic(self._held.read(file.name, end, _MAGIC_SIZE))
-                self._find_key(self.source / file.name, file.name, "SST file", is_plain=is_plain)
+                path = self.source / file.name
+                if why := self._find_key(path, file.name, "SST file", is_plain=is_plain):
+                    self._held.give_up(file.name, why)
         for blob in self.blob_files:
             from bkctl.store.titan.blob_file import is_blob_file  # it brings numpy
 
             is_plain = is_blob_file(self._blobs.held.read(blob.name, 0, _MAGIC_SIZE))
             path, name = self._blobs.folder / blob.name, f"{FOLDER}/{blob.name}"
-            self._find_key(path, name, "blob file", is_plain=is_plain)
+            if why := self._find_key(path, name, "blob file", is_plain=is_plain):
+                self._blobs.give_up(blob, why)
         for log in logs:
             self._find_log_key(log)
 
-    def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> None:
+    def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> str:
         """Look up the encryption key of the store file `path` and save it for the snapshot file
         `name`.
 
         Raise CorruptionError if TiKV's `file.dict` has no key for the file, unless `is_plain` says
         that the file is valid unencrypted. `what` describes the file in that error, for example
-        "SST file".
+        "SST file". In salvage mode, return the error's message instead; otherwise return "".
         """
-        key = self._at_rest.key_of(path)
-        if key is not None:
-            self._keys[name] = key
-        elif not is_plain:
-            raise missing_entry_error(self._at_rest, path, what)
+        try:
+            key = self._at_rest.key_of(path)
+            if key is not None:
+                self._keys[name] = key
+            elif not is_plain:
+                raise missing_entry_error(self._at_rest, path, what)
+        except CorruptionError as e:
+            if not self._gives_up_files:
+                raise
+            return str(e)
+        return ""
 
     def _find_log_key(self, log: OpenLog) -> None:
         """Look up a WAL file's encryption key and check that it decrypts the first record.
 
         Without this check, a file that cannot be decrypted would be mistaken for an empty one.
         """
-        key = self._at_rest.key_of(log.path)
+        why = self._find_key(log.path, log.path.name, "WAL file", is_plain=True)
+        key = self._keys.get(log.path.name)
         head = read_file_chunks(log.descriptor, min(log.size, BLOCK_SIZE), key)
         first_record = beginning(b"".join(head))
         is_plain = first_record not in (Beginning.CUT, Beginning.DAMAGED)
-        self._find_key(log.path, log.path.name, "WAL file", is_plain=is_plain)
-        if first_record is Beginning.DAMAGED and not self._point_in_time:
+        why = why or self._find_key(log.path, log.path.name, "WAL file", is_plain=is_plain)
+        if not why and not is_plain and self._at_rest.is_salvaged:
+            why = f"{log.path}: the file's entry in {self._at_rest.path} may be corrupt"
+        if why:
+            self.damage.uncertain.append(UncertainKeys(f"{why}; its writes may be missing"))
+        if first_record is Beginning.DAMAGED and not (self._point_in_time or self._gives_up_files):
             raise CorruptionError(
                 f"{log.path}: the write-ahead log is corrupt: it does not start with a valid "
                 "record after decryption; use --recovery point-in-time to read only the writes "

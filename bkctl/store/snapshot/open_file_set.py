@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -48,15 +48,17 @@ class NamedManifest:
     - `key`: the file's encryption key, set at the same time; None if the file is not encrypted.
     """
 
-    def __init__(self, folder: Path, at_rest: AtRest | None) -> None:
+    def __init__(self, folder: Path, at_rest: AtRest | None, name: str = "") -> None:
         """Find the name of the current MANIFEST by reading the CURRENT file in `folder`.
 
         `at_rest` supplies the encryption keys of an encrypted store. Raise CorruptionError or
-        SourceError if CURRENT cannot be read.
+        SourceError if CURRENT cannot be read. If `name` is given, CURRENT is not read.
         """
         self._folder, self._at_rest = folder, at_rest
-        self._current_content = current(folder)
-        self.path = folder / manifest_name(self._plain(self._current_content), folder)
+        self._current_content = None if name else current(folder)
+        if self._current_content is not None:
+            name = manifest_name(self._plain(self._current_content), folder)
+        self.path = folder / name
         self.size = -1
         self.key: FileKey | None = None
 
@@ -91,7 +93,9 @@ class NamedManifest:
 
     def moved_on(self) -> bool:
         """Return whether the MANIFEST has been replaced or has grown since it was opened."""
-        return current(self._folder) != self._current_content or size_of(self.path) != self.size
+        if self._current_content is not None and current(self._folder) != self._current_content:
+            return True
+        return size_of(self.path) != self.size
 
 
 def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
@@ -137,6 +141,11 @@ class HeldFiles:
                         raise
                     self.lost[name] = str(e)
 
+    def give_up(self, name: str, why: str) -> None:
+        """Close an open file that turned out to be unreadable, and record it in `lost`."""
+        os.close(self._descriptors.pop(name))
+        self.lost[name] = why
+
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Return `length` raw, undecrypted bytes at `offset` of an open file."""
         return os.pread(self._descriptors[name], length, offset)
@@ -171,22 +180,27 @@ class BlobPins:
         self.folder = db_dir / FOLDER
         self._at_rest, self._point_in_time = at_rest, point_in_time
         self._manifest: NamedManifest | None = None
+        self._is_rescued = False
         self.held = HeldFiles(self.folder, salvages=salvages)
         self.files: tuple[BlobFileMeta, ...] = ()
         """The blob files that are held open."""
         self.lost: dict[BlobFileMeta, str] = {}
         """The reason for each blob file that could not be opened."""
 
-    def pin(self) -> bool:
+    def pin(self, rescued: Callable[[], tuple[BlobFileMeta, ...]] | None = None) -> bool:
         """Open the blob files in Titan's MANIFEST; return False if the MANIFEST changed meanwhile.
 
+        For a stopped store, `rescued` may supply the list of files in place of the MANIFEST.
         Raise CorruptionError if a file is corrupt, missing or has the wrong size, and SourceError
         if it cannot be read.
         """
         named: tuple[BlobFileMeta, ...] = ()
-        self._manifest = (
-            NamedManifest(self.folder, self._at_rest) if self._has_titan_files() else None
-        )
+        self._manifest = None
+        if self._has_titan_files():
+            if rescued is None:
+                self._manifest = NamedManifest(self.folder, self._at_rest)
+            else:
+                named, self._is_rescued = rescued(), True
         try:
             if self._manifest is not None:
                 with self._manifest.opened() as descriptor:
@@ -209,8 +223,16 @@ class BlobPins:
         self.files = tuple(file for file in named if file.name not in lost)
         return not self.moved_on()
 
+    def give_up(self, file: BlobFileMeta, why: str) -> None:
+        """Close a blob file that turned out to be unreadable, and record it in `lost`."""
+        self.held.give_up(file.name, why)
+        self.lost[file] = why
+        self.files = tuple(each for each in self.files if each != file)
+
     def moved_on(self) -> bool:
         """Return whether Titan has changed its set of blob files since `pin` opened them."""
+        if self._is_rescued:
+            return False
         return self._has_titan_files() if self._manifest is None else self._manifest.moved_on()
 
     def link_into(self, snapshot_dir: Path) -> None:
@@ -218,7 +240,7 @@ class BlobPins:
 
         Raise OSError or SourceError on failure.
         """
-        if self._manifest is not None:
+        if self._manifest is not None or self._is_rescued:
             (snapshot_dir / FOLDER).mkdir()
             self.held.link_into(snapshot_dir / FOLDER)
 

@@ -54,6 +54,7 @@ from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
+    from bkctl.store.snapshot.manifest_rescue import ManifestRescue
 
 _ATTEMPTS = 200
 
@@ -82,6 +83,7 @@ class StoreSnapshot:
         *,
         point_in_time: bool = False,
         salvages: bool = False,
+        rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
     ) -> None:
@@ -94,6 +96,7 @@ class StoreSnapshot:
           a corrupt tail of the WAL.
         - `salvages`: whether to leave out SST and blob files that cannot be opened, and list them
           in `lost` and `lost_blobs`, instead of failing.
+        - `rebuilds`: whether `salvages` may also rebuild a lost MANIFEST (`manifest_rescue`).
         - `read_limit`: the bytes per second that all readers together may read, or None.
         - `priority`: the CPU and I/O priority of the processes that read the snapshot.
 
@@ -108,6 +111,7 @@ class StoreSnapshot:
             layout.db_dir, layout.at_rest, point_in_time=point_in_time, salvages=salvages
         )
         self.damage = DamageLog()
+        self.damage.repairs += layout.repairs
         self._wals = WalCopies(layout, self.damage, point_in_time=point_in_time, salvages=salvages)
         self.unknown_files: tuple[Path, ...] = ()
         self.is_live = is_open(layout.db_dir)
@@ -120,6 +124,19 @@ class StoreSnapshot:
             self._reads = StoreReads(policy, self.folder)
             with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
+            self._rescue: ManifestRescue | None = None
+            if salvages and not self.is_live:
+                # Imported late because it loads NumPy.
+                from bkctl.store.snapshot import manifest_rescue
+
+                self._rescue = manifest_rescue.ManifestRescue(
+                    layout,
+                    self.damage,
+                    self._reads.pread,
+                    is_cancelled,
+                    point_in_time=point_in_time,
+                    rebuilds=rebuilds,
+                )
             self.state = self._pin()
             self._publish_policy()
             self.edits, self.lineage = self.state.edits, self._lineage()
@@ -283,9 +300,13 @@ class StoreSnapshot:
     def _try_snapshot(self) -> ManifestState | None:
         """Try to snapshot the store; return its state, or None if its files changed meanwhile."""
         # Titan's MANIFEST is read first and must stay unchanged: see `open_file_set`.
-        if not self._blobs.pin():
+        rescue = self._rescue
+        if not self._blobs.pin(None if rescue is None else rescue.blob_files):
             return None
-        manifest = NamedManifest(self.source, self._layout.at_rest)
+        if rescue is None:
+            manifest = NamedManifest(self.source, self._layout.at_rest)
+        else:
+            manifest = rescue.manifest(self.folder)
         self.manifest = manifest.path
 
         def moved_on() -> bool:
@@ -300,7 +321,8 @@ class StoreSnapshot:
                 self._open_files(state)
                 # List these before reading the WAL sizes, so that the WAL covers any unfinished
                 # flush.
-                self.unknown_files = unknown_files(self.source, state.known_numbers)
+                if rescue is None or not rescue.is_complete:
+                    self.unknown_files = unknown_files(self.source, state.known_numbers)
                 logs = self._wals.open(state)
                 stack.callback(close_logs, logs)
                 self._find_keys(manifest, state, logs)

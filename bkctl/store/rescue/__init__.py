@@ -1,0 +1,1 @@
+"""Find or rebuild the list of files of a store whose CURRENT file or MANIFEST is corrupt."""
