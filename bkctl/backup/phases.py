@@ -23,18 +23,27 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.backup.model.key_coverage import limited_to
 from bkctl.backup.model.range_progress import (
-    Span,
     group_by_store,
     keys_span,
     span_of,
     subtract_spans,
 )
 from bkctl.backup.plan.build_plan import plan_reads
-from bkctl.backup.plan.damaged_store import SUFFIX, hide, retry_without_corrupt_keys
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.damaged_store import (
+    has_unreadable_keys,
+    hide,
+    retry_without_corrupt_keys,
+)
+from bkctl.backup.plan.open_stores import RenewableStores, can_repair, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.plan.retries import retry_locked_ranges, retry_on_other_hosts
+from bkctl.backup.plan.retries import (
+    retry_corrupt_ranges,
+    retry_locked_ranges,
+    retry_on_other_hosts,
+    retry_on_other_replicas,
+)
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
@@ -44,7 +53,8 @@ from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import cores
 from bkctl.regions.check import EPOCH_NOT_MATCH
-from bkctl.regions.plan import BackupRange
+from bkctl.regions.plan import BackupRange, Plan
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
 from bkctl.storage.limit import RateLimit
 
 if TYPE_CHECKING:
@@ -76,10 +86,12 @@ def run_plan(
         ranges = _balance_ranges(left, read, job, context)
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
-            task = replace(task, hidden=hide(lost, scope, job.stores.first))
-        task = _prepare_lock_resolution(job, task, ranges, job.stores, context, lost)
+            task = replace(task, hidden=hide(lost, scope, job.stores))
+        task = _prepare_lock_resolution(job, task, ranges, job.stores, context, read)
         result = _run(job, task, ranges, context, _make_size_estimator(read))
-        retry = _RangeRetry(job, task, context, lost)
+        retry = _RangeRetry(job, task, context, read.doubtful)
+        again = partial(_run, job, task, context=context)
+        result = retry_on_other_replicas(result, read.current, again)
         elsewhere = partial(
             retry_on_other_hosts, again=retry, context=context, attempts=len(job.stores.sources)
         )
@@ -87,10 +99,17 @@ def run_plan(
         result = _retry_locked_ranges(
             elsewhere(result), job, lambda locked: elsewhere(retry(locked)), context
         )
-        if request.source.salvages and job.name.endswith(SUFFIX):
-            again = partial(_run, job, task, context=context)
+        if not read.current and can_repair(request, context.executor):
+            repairing = replace(job, request=replace(request, repairs=True))
+            repair = replace(retry, job=repairing)
+            result = retry_corrupt_ranges(result, repair)
+            result = (
+                _retry_locked_ranges(result, job, repair, context) if result.repairs else result
+            )
+        if job.may_omit:
             result = retry_without_corrupt_keys(result, again, with_locked=request.resolve_locks)
-        context.executor.dismiss()
+        if not has_unreadable_keys(job, result):  # Otherwise the backup starts again as partial.
+            context.executor.dismiss()
     result.failures += read.refused
     return result
 
@@ -165,15 +184,15 @@ def _prepare_lock_resolution(
     ranges: Sequence[BackupRange],
     stores: Stores,
     context: RunContext,
-    lost: Sequence[Span] = (),
+    read: ReadPlan,
 ) -> BackupTask:
     """Return the workers' settings (`task`), prepared for resolving transaction locks in `ranges`.
 
     The settings are unchanged if lock resolution is disabled. For an offline cluster, workers are
     told which store to consult for each transaction's primary key.
 
-    `lost` are the key ranges that are unreadable because of corruption. No store is consulted for a
-    primary key in these ranges, because its commit record may have been lost too.
+    No outcome is inferred at a key that the plan `read` lists as lost or uncertain, because its
+    commit record may be missing.
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
@@ -183,12 +202,19 @@ def _prepare_lock_resolution(
     cluster = job.request.cluster
     if home is not None and cluster is not None and not cluster.is_stopped():
         home = None  # The stores may be copies, or the only ones that are stopped.
-    routes = (
-        None
-        if home is None
-        else list(subtract_spans(_routes(home, job.request.allow_minority), lost))
-    )
+    routes = None if home is None else _routes(home, job.request.allow_minority)
+    if routes is not None and (read.doubtful or any(read.moved)):
+        moved = KeySet.of(keys for each in read.moved for keys in each.ranges)
+        certain = _within(routes, ALL_KEYS - read.doubtful, job)
+        routes = _within(certain, ALL_KEYS - moved, job)
+        for view, keys in enumerate(read.moved):
+            routes += (replace(each, view=view) for each in _within(certain, keys, job))
     return context.executor.route_locks(task, ranges, stores, routes)
+
+
+def _within(ranges: Iterable[BackupRange], keys: KeySet, job: Job) -> list[BackupRange]:
+    """Return the parts of the key ranges that hold the raw user keys `keys`."""
+    return list(limited_to(Plan(tuple(ranges), (), ()), keys, job.scope.has_plain_keys).ranges)
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
@@ -243,6 +269,7 @@ def _run(
             context.listener,
             batch_size=batch_size or DEFAULT_BATCH_SIZE,
             is_cancelled=context.is_cancelled,
+            numbers=context.numbers,
         ).run()
     finally:
         context.listener.finished()
@@ -259,13 +286,13 @@ def _make_size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
 class _RangeRetry(Struct, frozen=True):
     """A callable that backs up failed key ranges again from a new store snapshot.
 
-    `lost` are the key ranges lost to corruption, in which transaction status is not looked up.
+    `doubtful` are the keys that the backup already reports as lost or uncertain.
     """
 
     job: Job
     task: BackupTask
     context: RunContext
-    lost: Sequence[Span] = ()
+    doubtful: KeySet
 
     def __call__(self, ranges: list[BackupRange]) -> RunResult:
         job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
@@ -280,14 +307,19 @@ class _RangeRetry(Struct, frozen=True):
             )
             job = replace(job, stores=opened.stores, reads_all=True)
             read = plan_reads(job, found, executor.find_changes)
-            split = [(brange, pieces_of(brange, read.ranges)) for brange in ranges]
+            usable = read.ranges
+            if job.request.source.salvages:  # Newly found damage would be missing from the report.
+                known = ALL_KEYS - (read.doubtful - self.doubtful)
+                usable = _within(usable, known, job)
+            read = replace(read, doubtful=read.doubtful | self.doubtful)
+            split = [(brange, pieces_of(brange, usable)) for brange in ranges]
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views, routes=None, bypassed=_bypassed(job))
-            task = _prepare_lock_resolution(
-                job, task, parts, opened.stores, self.context, self.lost
-            )
-            result = _run(job, task, parts, self.context)
+            task = _prepare_lock_resolution(job, task, parts, opened.stores, self.context, read)
+            again = partial(_run, job, task, context=self.context)
+            result = retry_on_other_replicas(again(parts), read.current, again)
+            result.repairs += read.repairs
         result.failures += [_failure(brange, read.refused) for brange, own in split if not own]
         return result
 

@@ -58,7 +58,12 @@ from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import CheckedPlan, plan_reads
-from bkctl.backup.plan.damaged_store import SUFFIX, find_corruption_losses, lost_settings
+from bkctl.backup.plan.damaged_store import (
+    SUFFIX,
+    find_corruption_losses,
+    has_unreadable_keys,
+    lost_settings,
+)
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
@@ -131,16 +136,25 @@ def take_backup(
         job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
         if request.tables is not None:
             job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
-        found, lost = find_corruption_losses(job, found, is_cancelled)
+        found, lost = find_corruption_losses(job, found)
         read = plan_reads(job, found, executor.find_changes, lost)
-        if read.lost and not job.name.endswith(SUFFIX):
-            job = structs.replace(job, name=job.name + SUFFIX)
+        if read.lost or read.uncertain or job.name.endswith(SUFFIX):
+            job = _as_partial(job)
         if read.cover.uncovered and not request.allow_gaps:
             return refusal_report(job, read)
         if read.refused and read.ranges:
             notify(_describe_refused_ranges(read))
         read, claimed = _claim(job, with_store_states(job, read), notify)
         result = run_plan(job, read, claimed, context)
+        if has_unreadable_keys(job, result):
+            job, abandoned = structs.replace(_as_partial(job), resumes=False), claimed.backup_dir
+            notify(
+                f"some keys cannot be read ({result.failures[0].message}), so the backup starts "
+                f"again without them, as {job.name}"
+            )
+            read, claimed = _claim(job, read, notify)
+            abandoned.delete()
+            result = run_plan(job, read, claimed, context)
         if is_clock_behind(job, result.newest_ts):
             notify(_CLOCK_IS_BEHIND)
         elif not (job.base.name or is_complete_at_end_ts(job, result.newest_ts)):
@@ -150,6 +164,12 @@ def take_backup(
             job = structs.replace(job, base=with_reached(storage, subject, job.base))
         report = structs.replace(summarize_run(job, read, claimed, result), pace=notes.pace)
         return _publish(job, read, claimed, result, report, lock)
+
+
+def _as_partial(job: Job) -> Job:
+    """Return the job under the name of a partial backup, from which keys may be omitted."""
+    name = job.name.removesuffix(SUFFIX) + SUFFIX
+    return structs.replace(job, name=name, may_omit=job.request.source.salvages)
 
 
 def _describe_refused_ranges(read: ReadPlan) -> str:
@@ -375,8 +395,8 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
     )
     if read.has_schemas:
         settings[BY_TABLE] = True
-    if read.lost:
-        settings |= lost_settings(read.lost)
+    if read.lost or read.uncertain:
+        settings |= lost_settings((*read.lost, *read.uncertain))
     if not job.resumes:
         lineages = capture_lineages(job)
         backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
@@ -437,7 +457,7 @@ def _publish(
     """Finalize the backup if all ranges succeeded, otherwise write only its report; return the
     report.
     """
-    is_partial = bool(report.lost) and not (result.failures or result.cancelled)
+    is_partial = report.is_damaged and not (result.failures or result.cancelled)
     if report.status != "ok" and not is_partial:
         claimed.backup_dir.write_report(report)
         return report

@@ -72,7 +72,7 @@ class Election:
         numbers = range(len(self._replayers))
         read = self._each(lambda number: self._replayers[number].read(), numbers)
         idents = [ident for ident, _ in read]
-        _check_idents(idents)
+        check_idents(idents)
         ids = [ident.store_id for ident in idents]
         found, is_first = [replica_statuses for _, replica_statuses in read], True
         choices = choose(found, ids, allow_minority=self._allow_minority)
@@ -110,7 +110,7 @@ class Election:
         return has_advanced
 
 
-def _check_idents(idents: Sequence[StoreIdent]) -> None:
+def check_idents(idents: Sequence[StoreIdent]) -> None:
     """Raise UsageError unless the stores are distinct and belong to one cluster."""
     seen: set[int] = set()
     for ident in idents:

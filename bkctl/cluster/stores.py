@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 from msgspec.structs import replace
@@ -24,6 +25,9 @@ from bkctl.errors import SourceError, UsageError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 _ATTEMPTS = 3
 
@@ -52,10 +56,10 @@ class Stores:
         too.
         """
         self.choices = choices
-        self._allow_minority = allow_minority
+        self.allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
 
-    def __enter__(self) -> Stores:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -106,7 +110,7 @@ class Stores:
         """
         if self.choices is None:
             return None
-        return cluster_regions(self.choices, self.sources, allow_minority=self._allow_minority)
+        return cluster_regions(self.choices, self.sources, allow_minority=self.allow_minority)
 
     @property
     def is_final(self) -> bool:
@@ -189,7 +193,7 @@ class LocalStores(Stores):
             if self._elect is not None and len(led) == 1:
                 self._elect(led[0], self.own[0])
             elif len(led) == len(own):
-                self.choices = Election(led, allow_minority=self._allow_minority).hold()
+                self.choices = Election(led, allow_minority=self.allow_minority).hold()
             elif len(own) > 1 or self._elect is not None:
                 raise no_raft_log(own[replayers.index(None)].path)
         for source in own:

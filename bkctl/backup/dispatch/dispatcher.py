@@ -6,8 +6,9 @@ each, and takes more until none are left.
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 from msgspec import Struct, field
@@ -102,6 +103,7 @@ class RunResult(Struct):
     - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
     - `contents`: digests of the ranges' data, with which the next backup detects changes.
     - `lost`: the keys that were omitted because of corruption.
+    - `repairs`: warnings about damage that was worked around during the run.
     - `has_losses`: whether worker processes died, which may have left unreferenced files.
     - `newest_ts`: the newest commit timestamp seen.
     """
@@ -118,6 +120,7 @@ class RunResult(Struct):
     lost: list[UncoveredKeys] = field(default_factory=list)
     contents: list[Content] = field(default_factory=list)
     newest_ts: int = 0
+    repairs: list[str] = field(default_factory=list)
 
 
 class _PendingRange:
@@ -143,13 +146,14 @@ class BackupRun:
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
         is_cancelled: Callable[[], bool] = lambda: False,
+        numbers: Iterator[int] | None = None,
     ) -> None:
         self._pool, self._task, self._progress = pool, task, progress
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
         self._open: dict[int, _PendingRange] = {}
-        self._next_number = 0
+        self._numbers = numbers or itertools.count()
         self._result = RunResult()
 
     def run(self) -> RunResult:
@@ -174,8 +178,7 @@ class BackupRun:
         return bool(ranges)
 
     def _submit_new(self, ranges: Sequence[BackupRange]) -> None:
-        numbers = range(self._next_number, self._next_number + len(ranges))
-        self._next_number += len(ranges)
+        numbers = [next(self._numbers) for _ in ranges]
         for number, backup_range in zip(numbers, ranges, strict=True):
             self._open[number] = _PendingRange(backup_range)
         self._submit(list(numbers))

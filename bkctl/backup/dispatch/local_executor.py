@@ -15,6 +15,8 @@ from bkctl.backup.worker.key_routes import NAME as ROUTES
 from bkctl.backup.worker.key_routes import encode_routes
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.cluster.salvaged_stores import open_salvaged_stores
 from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
@@ -35,6 +37,12 @@ def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
 def range_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
     """Return a context manager that starts `count` workers immediately and stops them on exit."""
     return started_pool(count, run_range_job, "bkctl.backup.worker.main")
+
+
+def check_store(source: RaftSource) -> None:
+    """Raise CorruptionError if an open store has data that its MANIFEST does not list."""
+    if not source.options.point_in_time:
+        check_untracked_ssts(source)
 
 
 class LocalExecutor:
@@ -88,6 +96,10 @@ class LocalExecutor:
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
+        if options[0].salvages:
+            return open_salvaged_stores(
+                options, is_cancelled, check_store, chooses=chooses, allow_minority=allow_minority
+            )
         stores = open_stores(
             options,
             is_cancelled,
@@ -97,8 +109,7 @@ class LocalExecutor:
         )
         try:
             for source in stores.own:
-                if not source.options.point_in_time:
-                    check_untracked_ssts(source)
+                check_store(source)
         except BaseException:
             stores.close()
             raise

@@ -99,4 +99,5 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         before.lost + after.lost,
         before.contents + after.contents,
         max(before.newest_ts, after.newest_ts),
+        before.repairs + after.repairs,
     )

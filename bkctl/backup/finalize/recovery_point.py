@@ -9,6 +9,8 @@ machine's clock shows that it had passed. The store's own commits then set the l
 
 - A Region has no Raft quorum, so its recovery point is unknown.
 
+- The keys are uncertain because a store is damaged, so their recovery point is unknown.
+
 - A Region's Raft log has unapplied entries, whose commits are missing from the backup.
 
 - A Region was read beyond its commit index, and can contain writes that were never committed.
@@ -179,7 +181,7 @@ def _limits(
     guaranteed_ts, settled = _guaranteed_end_ts(job, newest_commit_ts), settled_regions(job, read)
     end_ts = job.scope.end_ts if settled else guaranteed_ts
     by_region = _recovery_points_by_region(job, read)
-    limited = []
+    limited = [(each.keys, 0) for each in read.uncertain]
     for brange in (*read.plan.ranges, *read.plan.unchanged):
         recovery_point = by_region.get(brange.region.id, by_region.get(0, end_ts))
         if brange.region.id not in settled:
@@ -196,7 +198,8 @@ def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
     that any write may be missing. An entry for Region ID 0 applies to all unlisted Regions.
     """
     stores = job.stores
-    if any(source.is_log_ignored for source in stores.sources):
+    # A store that is read without its Raft log beside others supplies only uncertain keys.
+    if all(source.is_log_ignored for source in stores.sources):
         return {0: 0}
     by_region = dict.fromkeys(read.minority, 0)
     if job.is_part:

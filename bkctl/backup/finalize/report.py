@@ -52,14 +52,16 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     failed = len({span_of(planned) for planned in failed_in if planned is not None})
     done = result.done
     lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
-    if lost and status_of(result) == "ok":
+    uncertain = disjoint_lost_keys(read.uncertain, ALL_KEYS - KeySet.of(e.keys for e in lost))
+    is_partial = bool(lost or uncertain) and status_of(result) == "ok"
+    if is_partial:
         done = len(plan.ranges)  # finished, except for the lost keys
     covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
     covered = taken_in_full(covered, result.in_full)
     covered = with_recovery_points(covered, job, read, result.newest_ts)
     report = Report(
         name=job.name,
-        status="partial" if lost and status_of(result) == "ok" else status_of(result),
+        status="partial" if is_partial else status_of(result),
         mode=scope.mode,
         start_ts=scope.start_ts,
         end_ts=scope.end_ts,
@@ -78,6 +80,8 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         contents=_contents(job, read, result),
         complete_through=job.base.through.after(covered).least(scope.asked),
         lost=lost,
+        uncertain=uncertain,
+        repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
         uncovered=read.cover.uncovered,
         replicas=read.replicas,
         notes=(*read.notes, *_absent_stores(job)),

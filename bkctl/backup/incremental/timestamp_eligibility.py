@@ -72,7 +72,8 @@ def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> Ti
     source = stores.first
     lineage_by_store = {each.store_id: each.lineage for each in base.lineages}
     base_lineage = lineage_by_store.get(source.ident.store_id)
-    if len(stores.sources) > 1 or not isinstance(source, Source) or base_lineage is None:
+    is_several = len(stores.sources) > 1 or stores.ident != source.ident
+    if is_several or not isinstance(source, Source) or base_lineage is None:
         return TimestampEligibility(
             NO_KEYS, gc_risk or "it is unknown what was written to the stores since the base backup"
         )

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import count
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from bkctl.backup.model.range_progress import Span, finished_span, span_of
+from bkctl.backup.model.range_progress import Span, finished_span, span_of, subtract_spans
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 
 if TYPE_CHECKING:
@@ -39,12 +41,14 @@ class RunContext(Struct, frozen=True):
     - `listener`: receives progress events.
     - `is_cancelled`: returns true once the backup should stop.
     - `notify`: receives informational messages and warnings for the user.
+    - `numbers`: numbers the ranges across all retries, because an export names files after them.
     """
 
     executor: Executor
     listener: Listener
     is_cancelled: Callable[[], bool]
     notify: Callable[[str], None] = lambda message: None
+    numbers: Iterator[int] = field(default_factory=count)
 
 
 class Job(Struct, frozen=True):
@@ -60,6 +64,8 @@ class Job(Struct, frozen=True):
     - `reads_all`: whether an incremental backup also reads the ranges that cannot have
       changed.
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
+    - `uncertain`: keys whose rows may be missing or outdated, whatever the state of the stores.
+    - `may_omit`: whether keys that turn out to be unreadable during the run are omitted.
     - `running_quorums`: for a per-store backup, the IDs of the Regions that have a quorum of
       running stores among the parts, if known.
     """
@@ -78,6 +84,8 @@ class Job(Struct, frozen=True):
     reads_all: bool = False
     knows_gc: bool = False
     running_quorums: frozenset[int] | None = None
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    may_omit: bool = False
 
     @property
     def is_part(self) -> bool:
@@ -113,6 +121,11 @@ class ReadPlan(Struct, frozen=True):
     - `has_schemas`: whether the backup may contain TiDB's schemas. If so, it contains them
       all.
     - `lost`: the keys that are unreadable because of corruption in the store.
+    - `uncertain`: the keys that are read, but whose rows may be missing, outdated or deleted.
+    - `repairs`: warnings about damage that was worked around.
+    - `moved`, `current`: for damaged stores, by store index, the keys that are read there instead
+      of from the selected replica, and the keys for which the store is current and undamaged.
+    - `doubtful`: all lost and uncertain keys, including those that were not requested.
     """
 
     plan: Plan
@@ -124,12 +137,17 @@ class ReadPlan(Struct, frozen=True):
     minority: tuple[int, ...] = ()
     has_schemas: bool = False
     lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    repairs: tuple[str, ...] = ()
+    moved: tuple[KeySet, ...] = ()
+    current: tuple[KeySet, ...] = ()
+    doubtful: KeySet = NO_KEYS
 
     @property
     def ranges(self) -> list[BackupRange]:
         """The key ranges to scan: all planned ranges except those that are unsafe to read."""
         refused = {span_of(failure.backup_range) for failure in self.refused}
-        return [brange for brange in self.plan.ranges if span_of(brange) not in refused]
+        return list(subtract_spans(self.plan.ranges, refused) if refused else self.plan.ranges)
 
 
 class Claimed(Struct, frozen=True):

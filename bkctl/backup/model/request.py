@@ -15,6 +15,7 @@ from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
 from bkctl.cluster.regions import RecordSource
 from bkctl.errors import UsageError
 from bkctl.regions.region_map import RegionMap, Skipped
+from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.backupmeta.names import check_new_name
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
@@ -48,6 +49,8 @@ class BackupRequest(Struct, frozen=True):
     - `allow_gaps`: finalize the backup even if some requested keys are missing, because no
       Region contains them or they belong to another store.
     - `tables`: limits the backup to the matching TiDB tables, their schemas and mysql.tidb.
+    - `uncertain`: keys whose rows may be missing or outdated, whatever the state of the stores.
+    - `repairs`: check all files first, and read damaged keys from other replicas.
     - `read_window`: returns the key range to back up, if it is specified by table names.
 
     Output:
@@ -125,6 +128,8 @@ class BackupRequest(Struct, frozen=True):
     start_by_clock: bool = False
     read_window: WindowReader | None = None
     compared: Mapping[str, object] = {}
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    repairs: bool = False
 
     def __post_init__(self) -> None:
         if self.name is not None:

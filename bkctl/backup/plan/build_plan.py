@@ -19,13 +19,15 @@ from bkctl.backup.model.key_coverage import (
     without,
 )
 from bkctl.backup.model.range_progress import group_by_store
+from bkctl.backup.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
+from bkctl.backup.plan.assignment import Assignment
 from bkctl.backup.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
 from bkctl.backup.worker.messages import StoreSnapshotRef
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.tablecodec import META, META_END
@@ -42,12 +44,15 @@ class Regions(Struct, frozen=True):
     """The Regions from which a backup is planned.
 
     They come either from a Region map, or from selecting a replica of each Region among several
-    stores.
+    stores. For stores in salvage mode, `assignment` says where each key is read. Unless
+    `skips_damaged` is set, the keys that it lists as lost or uncertain are refused.
     """
 
     region_map: RegionMap
     skipped: tuple[Skipped, ...]
     chosen: ClusterRegions | None = None
+    assignment: Assignment | None = None
+    skips_damaged: bool = False
 
 
 class CheckedPlan(Struct, frozen=True):
@@ -78,7 +83,10 @@ def plan_regions(
             structs.replace(brange, view=chosen.numbers.get(brange.region.id, 0))
             for brange in ranges
         )
-    return structs.replace(plan, ranges=tuple(ranges), skipped=(*regions.skipped, *plan.skipped))
+    plan = structs.replace(plan, ranges=tuple(ranges), skipped=(*regions.skipped, *plan.skipped))
+    if regions.assignment is None:
+        return plan
+    return reassigned(plan, regions.assignment, window, is_raw=is_raw)
 
 
 def plan_reads(
@@ -97,6 +105,8 @@ def plan_reads(
     scope, stores, base = job.scope, job.stores, job.base
     regions, plan = found.regions, found.plan
     refused = tuple(RangeFailure(m.backup_range, m.kind, m.message) for m in found.refused)
+    if regions.assignment is not None:
+        refused = tuple(each for each in refused if _is_needed(each, scope.asked))
     notes = [*_notes(regions.region_map.origin, stores.first), *found.notes]
     chosen = regions.chosen
     if stores.choices is not None and chosen is not None:
@@ -105,6 +115,8 @@ def plan_reads(
         replicas = replica_notes(plan, stores.replica_statuses, job.store_id or None)
     planned = {brange.region.id for brange in plan.ranges}
     minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
+    if regions.assignment is not None:
+        minority = [each for each in minority if each not in regions.assignment.settled]
     if scope.compares:
         # Back up each range in full, unless its digest shows that it is unchanged.
         ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
@@ -133,8 +145,40 @@ def plan_reads(
     cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
     cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
     has_schemas = find_schemas(job, reads, cover.covered)
-    return ReadPlan(
+    read = ReadPlan(
         plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, lost_keys
+    )
+    return _with_damage(read, job, regions)
+
+
+def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
+    """Return False for corruption that affects none of the requested keys."""
+    return failure.kind != CorruptionError.kind or asked.meets(_raw_keys(failure.backup_range))
+
+
+def _raw_keys(brange: BackupRange) -> KeyRange:
+    return KeyRange(brange.raw_start_key, brange.raw_end_key)
+
+
+def _with_damage(read: ReadPlan, job: Job, regions: Regions) -> ReadPlan:
+    """Return the plan with its uncertain keys, and with what was found in damaged stores."""
+    uncertain = [*job.request.uncertain, *job.uncertain]
+    if (found := regions.assignment) is not None:
+        uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]
+        read = structs.replace(
+            read,
+            repairs=describe_repairs(found),
+            moved=found.moved,
+            current=found.current,
+            doubtful=found.doubtful,
+        )
+    if not uncertain:
+        return read
+    covered = KeySet.of(each.keys for each in read.cover.covered)
+    return structs.replace(
+        read,
+        uncertain=disjoint_lost_keys(uncertain, covered),
+        doubtful=read.doubtful | KeySet.of(each.keys for each in uncertain),
     )
 
 
@@ -261,14 +305,23 @@ def find_refused(
     cannot be applied, or if its Region has no Raft quorum.
     """
     if regions.chosen is not None:
-        refused = regions.chosen.refused
-        return [
+        refused, assignment = regions.chosen.refused, regions.assignment
+        doubtful: list[Mismatch] = []
+        if assignment is not None:
+            refused = {n: why for n, why in refused.items() if n not in assignment.settled}
+            if not regions.skips_damaged:
+                usable = tuple(each for each in plan.ranges if each.region.id not in refused)
+                doubtful += refuse_doubtful(structs.replace(plan, ranges=usable), assignment)
+        return doubtful + [
             Mismatch(brange, why.kind, why.message)
             for brange in plan.ranges
             if (why := refused.get(brange.region.id)) is not None
         ]
     source = stores.first
     found = find_raft_log_failures(plan, source.replica_statuses)
+    if regions.assignment is not None:
+        reported = regions.assignment.doubtful
+        found = [each for each in found if not reported.has(_raw_keys(each.backup_range))]
     if regions.region_map.origin == "pd" and source.has_region_records():
         found += find_mismatches(plan.ranges, source.region_records(), store_id)
     first = {mismatch.backup_range.start_key: mismatch for mismatch in reversed(found)}

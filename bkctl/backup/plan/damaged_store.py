@@ -10,7 +10,7 @@ deleted.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -19,15 +19,9 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, joined
 from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.model.range_progress import keys_span
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.mvcc.check.lost_keys import raw_keys_between
-from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
-from bkctl.store.datadir.column_families import BLOB_FAMILY
-from bkctl.store.open_store import Source
-from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,11 +31,8 @@ if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
     from bkctl.backup.plan.build_plan import CheckedPlan
-    from bkctl.cluster.open_store import OpenStore
-    from bkctl.mvcc.check.lost_keys import Interval
-    from bkctl.mvcc.check.lost_values import LostValues
+    from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
-    from bkctl.store.snapshot.damaged_files import LostKeys
 
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
@@ -58,10 +49,6 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
     for conflicting_option, is_asked in (
         ("an incremental backup, which must contain every change", scope.kind == "incr"),
         ("an incremental backup, which must contain every change", request.incremental),
-        (
-            "several stores; remove the corrupt store from --db, or back it up alone",
-            bool(request.others),
-        ),
         ("--filter", request.tables is not None),
         ("--executor or --part", not is_local),
     ):
@@ -70,7 +57,7 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
 
 
 def find_corruption_losses(
-    job: Job, found: CheckedPlan, is_cancelled: Callable[[], bool]
+    job: Job, found: CheckedPlan
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
     """Find the keys of a corrupt store that a backup with `--skip-damaged` must omit.
 
@@ -78,10 +65,9 @@ def find_corruption_losses(
     (updated plan, omitted keys). The updated plan no longer lists those Regions as failures.
     Without `--skip-damaged`, return the plan unchanged and no keys.
     """
-    if not job.request.source.salvages:
+    if not job.request.source.salvages or found.regions.assignment is None:
         return found, ()
-    assert isinstance(job.stores.first, Source)
-    lost = list(_find_losses(job.scope, job.stores.first, is_cancelled))
+    lost = list(found.regions.assignment.lost)
     refused = []
     for each in found.refused:
         if each.kind == CorruptionError.kind:
@@ -91,90 +77,6 @@ def find_corruption_losses(
         else:
             refused.append(each)
     return structs.replace(found, refused=tuple(refused)), tuple(lost)
-
-
-def _find_losses(
-    scope: Scope, source: Source, is_cancelled: Callable[[], bool]
-) -> tuple[UncoveredKeys, ...]:
-    """Return the raw user key ranges lost to corrupt files; they are unordered and may overlap."""
-    records = [
-        each for each in source.lost if each.family in scope.families and not each.only_values
-    ]
-    found = list(_as_raw(records, scope))
-    if scope.is_raw and scope.family != BLOB_FAMILY:
-        return tuple(found)
-    values = [
-        each
-        for each in source.lost
-        if each.family == BLOB_FAMILY and (each.only_values or not scope.is_raw)
-    ]
-    if values or source.blob_files:
-        found += _find_values(scope, source, values, is_cancelled)
-    return tuple(found)
-
-
-def _as_raw(lost: Iterable[LostKeys], scope: Scope) -> Iterator[UncoveredKeys]:
-    for each in lost:
-        keys = raw_keys_between(each.lower, each.upper, has_plain_keys=scope.has_plain_keys)
-        if keys is not None:
-            yield UncoveredKeys(KeyRange(*keys), 0, each.why)
-
-
-def _find_values(
-    scope: Scope,
-    source: Source,
-    lost: Sequence[LostKeys],
-    is_cancelled: Callable[[], bool],
-) -> Iterator[UncoveredKeys]:
-    """Yield the keys whose values are unreadable because of corrupt default CF files or blob files.
-
-    If the store has Titan blob files, all of them are read.
-    """
-    from bkctl.mvcc.check.lost_values import LostValues
-
-    # A write record can sort before its value, because its commit_ts is greater than its start_ts.
-    is_plain = scope.has_plain_keys
-    spans = _joined(keys_span(each.keys, is_plain) for each in _as_raw(lost, scope))
-    if source.blob_files:
-        spans = [keys_span(scope.window, is_plain)]
-    gone = _joined((each.lower, each.upper) for each in lost if not each.only_values)
-    asked = LostValues(
-        source.db_dir,
-        source.path,
-        tuple(spans),
-        tuple(gone),
-        scope.end_ts,
-        scope.is_raw,
-        is_plain,
-    )
-    helper = Helper(_finder, "salvage", is_cancelled)
-    try:
-        for batch in helper.ask(asked):
-            for keys in batch:
-                found = KeyRange(*keys)
-                yield UncoveredKeys(found, 0, _why(keys_span(found, is_plain)[0], lost))
-    except HelperDiedError as e:
-        raise reader_death_error(source.path, e) from None
-    finally:
-        helper.close()
-
-
-def _finder() -> Callable[[LostValues], Iterator[list[Interval]]]:
-    from bkctl.mvcc.check.lost_values import find_lost_values
-
-    return find_lost_values
-
-
-def _joined(intervals: Iterable[Interval]) -> list[Interval]:
-    """Clip the intervals to the data key space, and merge them into sorted, disjoint intervals."""
-    inside = (KeyRange(max(lower, b"z"), min(upper, b"{")) for lower, upper in intervals)
-    return [(keys.start_key, keys.end_key) for keys in KeySet.of(inside).ranges]
-
-
-def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
-    # The stored keys may have a timestamp appended to this data key.
-    found = (each.why for each in lost if each.lower[: len(key)] <= key < each.upper)
-    return next(found, "the key's value cannot be read")
 
 
 def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
@@ -190,14 +92,24 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
     return {"skip-damaged (a hash of the lost keys)": digest.hexdigest()[:16]}
 
 
-def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
+def hide(lost: Iterable[Span], scope: Scope, stores: Stores) -> Path:
     """Write the key ranges `lost` to corruption to a file, so that workers skip them.
 
-    Return the path of the file, which is added to the store snapshot `source`.
+    Return the path of the file, which is added to a store snapshot.
     """
     from bkctl.store.scan.excluded_keys import HiddenKeys
 
+    # Keys of an encrypted store must not be written to a plaintext file.
+    source = next((each for each in stores.sources if each.is_encrypted), stores.first)
     return source.add_file("hidden", HiddenKeys(lost, scope.families).write())
+
+
+def has_unreadable_keys(job: Job, result: RunResult) -> bool:
+    """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
+    if not job.request.source.salvages or job.may_omit or result.cancelled:
+        return False
+    kinds = {CorruptionError.kind, *([LOCKED] if job.request.resolve_locks else [])}
+    return bool(result.failures) and all(each.kind in kinds for each in result.failures)
 
 
 def retry_without_corrupt_keys(

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.errors import SourceError
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.local_executor import LocalExecutor
+from bkctl.cluster.salvaged_stores import NoStoreError
+from bkctl.errors import CorruptionError, SourceError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -64,12 +70,7 @@ def open_request(
     Raise SourceError if a store cannot be backed up, ClusterError if the service GC safe point was
     lost, and any error of the executor.
     """
-    stores = executor.open_stores(
-        (request.source, *request.others),
-        is_cancelled,
-        chooses=request.chooses,
-        allow_minority=request.allow_minority,
-    )
+    stores = _open_or_repair(request, executor, is_cancelled)
     try:
         _check(stores, request, notify)
         if request.gc_hold is not None:
@@ -78,6 +79,61 @@ def open_request(
         stores.close()
         raise
     return stores
+
+
+def can_repair(request: BackupRequest, executor: Executor) -> bool:
+    """Return whether opening the stores again in salvage mode may get around corruption."""
+    is_salvaging = request.repairs or request.source.salvages
+    return bool(request.others) and isinstance(executor, LocalExecutor) and not is_salvaging
+
+
+def _open_or_repair(
+    request: BackupRequest, executor: Executor, is_cancelled: Callable[[], bool]
+) -> Stores:
+    """Open the stores; if one of several is corrupt, open them again in salvage mode."""
+    options = (request.source, *request.others)
+
+    def opened(*, repairs: bool) -> Stores:
+        return executor.open_stores(
+            [replace(each, salvages=True) for each in options] if repairs else options,
+            is_cancelled,
+            chooses=request.chooses,
+            allow_minority=request.allow_minority,
+        )
+
+    if not can_repair(request, executor):
+        return opened(repairs=request.repairs)
+    try:
+        with ExitStack() as stack:
+            stores = stack.enter_context(opened(repairs=False))
+            if not _is_blocked_by_raft_logs(stores):
+                stack.pop_all()
+                return stores
+    except (CorruptionError, SourceError) as e:
+        if not all(_has_store_files(each.path) for each in options):
+            raise
+        try:
+            return opened(repairs=True)
+        except NoStoreError:
+            raise e from None
+    return opened(repairs=True)
+
+
+def _is_blocked_by_raft_logs(stores: Stores) -> bool:
+    """Return whether Regions are refused while some Raft log cannot be applied."""
+    statuses = (status for source in stores.sources for status in source.replica_statuses)
+    return any(each.trouble for each in statuses) and bool(
+        stores.regions and stores.regions.refused
+    )
+
+
+def _has_store_files(path: Path) -> bool:
+    """Return whether a path is a store, however damaged, and not a mistake in the command."""
+    return any(
+        any(folder.glob(pattern))
+        for folder in (path / "db", path)
+        for pattern in ("*.sst", "MANIFEST-*", "OPTIONS-*")
+    )
 
 
 def _check(stores: Stores, request: BackupRequest, notify: Callable[[str], None]) -> None:

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.backup.plan.assignment import assign
 from bkctl.backup.plan.build_plan import CheckedPlan, Regions, find_refused, plan_regions
+from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.renew import Renewed, renew
 
@@ -41,6 +43,8 @@ class PlanInput(Struct, frozen=True):
     - `window`: the start and end user keys to back up.
     - `store_id`: the ID of the store to back up, or None if unknown.
     - `asks_pd`: whether `load` queries PD on each call, and so may return newer data.
+    - `scope`: what is read, which determines the keys that are lost in a damaged store.
+    - `skips_damaged`: whether lost and uncertain keys are accepted.
     - `pause`: sleeps for a number of seconds between planning attempts.
     """
 
@@ -51,6 +55,8 @@ class PlanInput(Struct, frozen=True):
     asks_pd: bool = False
     is_cancelled: Callable[[], bool] = lambda: False
     pause: Callable[[float], None] = time.sleep
+    scope: Scope | None = None
+    skips_damaged: bool = False
 
 
 def build_plan_input(
@@ -70,6 +76,8 @@ def build_plan_input(
         scope.has_plain_keys,
         request.asks_pd,
         is_cancelled,
+        scope=scope,
+        skips_damaged=request.source.salvages,
     )
 
 
@@ -115,9 +123,14 @@ def _is_contradicted(found: CheckedPlan) -> bool:
 def _load_regions(stores: Stores, wanted: PlanInput) -> Regions:
     chosen = stores.regions
     if chosen is not None:
-        return Regions(chosen.region_map, chosen.skipped, chosen)
-    region_map, skipped_regions = wanted.load(stores.first)
-    return Regions(region_map, tuple(skipped_regions))
+        regions = Regions(chosen.region_map, chosen.skipped, chosen)
+    else:
+        region_map, skipped_regions = wanted.load(stores.first)
+        regions = Regions(region_map, tuple(skipped_regions))
+    if not isinstance(stores, SalvagedStores) or wanted.scope is None:
+        return regions
+    assignment = assign(stores, wanted.scope, wanted.is_cancelled)
+    return replace(regions, assignment=assignment, skips_damaged=wanted.skips_damaged)
 
 
 def _plan(regions: Regions, stores: Stores, wanted: PlanInput) -> CheckedPlan:

@@ -1,12 +1,17 @@
-"""Read key ranges again from new store snapshots, after a lost host or a transaction lock."""
+"""Read key ranges again from new store snapshots, after a lost host, corruption or a lock."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
 from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.model.range_progress import span_of
+from bkctl.errors import CorruptionError
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.dispatcher import RunResult
@@ -29,6 +34,41 @@ def retry_on_other_hosts(
             break
         others = [each for each in result.failures if not is_of_lost_host(each.message)]
         result = joined(result, again(sorted(ranges, key=span_of)), others)
+    return result
+
+
+def retry_corrupt_ranges(result: RunResult, again: Again) -> RunResult:
+    """Pass the ranges that failed on corruption to `again`, and return `result` updated."""
+    failed = [each for each in result.failures if each.kind == CorruptionError.kind]
+    if not failed or result.cancelled:
+        return result
+    others = [each for each in result.failures if each.kind != CorruptionError.kind]
+    return joined(
+        result, again(sorted((each.backup_range for each in failed), key=span_of)), others
+    )
+
+
+def retry_on_other_replicas(
+    result: RunResult, current: Sequence[KeySet], again: Again
+) -> RunResult:
+    """Read the ranges that failed on corruption from each other store that is as current.
+
+    This gets around invalid records, which checking the files does not reveal. `current` has, by
+    store index, the keys for which the store is current. Return `result` updated.
+    """
+    for view, keys in enumerate(current):
+        failed, others = [], []
+        for each in result.failures:
+            brange = each.backup_range
+            is_here = keys.has(KeyRange(brange.raw_start_key, brange.raw_end_key))
+            if each.kind == CorruptionError.kind and is_here and brange.view != view:
+                failed.append(each)
+            else:
+                others.append(each)
+        if failed and not result.cancelled:
+            ranges = sorted((replace(each.backup_range, view=view) for each in failed), key=span_of)
+            result = joined(result, again(ranges), others)
+            result.repairs += (f"{each.message}; another replica was tried" for each in failed)
     return result
 
 

@@ -18,20 +18,33 @@ from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares, RunResult
 from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.lock_retry import LOCKED
 from bkctl.backup.model.context import RunContext
-from bkctl.backup.model.key_coverage import compute_coverage
+from bkctl.backup.model.key_coverage import compute_coverage, limited_to
+from bkctl.backup.plan.assigned_plan import describe_repairs
 from bkctl.backup.plan.build_plan import Regions, find_refused, plan_regions, view_of
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.open_stores import RenewableStores, can_repair, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.plan.retries import retry_locked_ranges, retry_on_other_hosts
+from bkctl.backup.plan.retries import (
+    retry_corrupt_ranges,
+    retry_locked_ranges,
+    retry_on_other_hosts,
+    retry_on_other_replicas,
+)
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, BackupTask
 from bkctl.cluster.stores import Stores
-from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, SourceError, UsageError
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    KeyIsLockedError,
+    SourceError,
+    UsageError,
+)
 from bkctl.process.events import Listener
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
@@ -121,6 +134,9 @@ class _SchemaCopy(Struct):
         refused = find_refused(plan, regions, stores, store_id)
         keys = KeySet((KeyRange(*self.window),))
         uncovered = compute_coverage(plan, keys, 0, is_raw=False).uncovered
+        damage = regions.assignment
+        if damage is not None and refused and refused[0].kind == CorruptionError.kind:
+            raise CorruptionError(f"TiDB's schemas cannot be read: {refused[0].message}")
         if stores.ident.api_version != API_V1 or refused or uncovered:
             reason = (
                 refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
@@ -129,6 +145,9 @@ class _SchemaCopy(Struct):
                 f"{stores.path}: cannot resolve table names, because TiDB's schemas (the keys with "
                 f"the prefix 'm') cannot be read from this store: {reason}"
             )
+        if damage is not None and damage.lost:
+            readable = ALL_KEYS - KeySet.of(each.keys for each in damage.lost)
+            plan = limited_to(plan, readable, is_raw=False)
         cluster = None if self.request is None else self.request.cluster
         task = BackupTask(
             views=tuple(view_of(source, source.ident.store_id) for source in stores.sources),
@@ -147,12 +166,18 @@ class _SchemaCopy(Struct):
         )
         if self.resolves_locks:
             task = executor.route_locks(task, plan.ranges, stores, None)
-        executor.staff(len(plan.ranges))
-        shares, is_cancelled = FairShares(plan.ranges, executor), self.context.is_cancelled
-        return BackupRun(executor, task, shares, Listener(), is_cancelled=is_cancelled).run()
+
+        def run(ranges: list[BackupRange]) -> RunResult:
+            executor.staff(len(ranges))
+            shares, is_cancelled = FairShares(ranges, executor), self.context.is_cancelled
+            return BackupRun(executor, task, shares, Listener(), is_cancelled=is_cancelled).run()
+
+        return retry_on_other_replicas(
+            run(list(plan.ranges)), damage.current if damage else (), run
+        )
 
     def retry(self, first: RunResult, stores: Stores, request: BackupRequest) -> RunResult:
-        """Copy all keys again while a lost host or a transaction lock is in the way.
+        """Copy all keys again while a lost host, corruption or a transaction lock is in the way.
 
         Return the newest copy if it is complete, and otherwise a result with the failures.
         """
@@ -166,8 +191,13 @@ class _SchemaCopy(Struct):
         elsewhere = partial(
             retry_on_other_hosts, again=again, context=context, attempts=len(stores.sources)
         )
+        result = replace(first, failures=list(first.failures))
+        is_corrupt = any(each.kind == CorruptionError.kind for each in first.failures)
+        if is_corrupt and can_repair(request, context.executor):
+            request = replace(request, repairs=True)
+            result = retry_corrupt_ranges(result, again)
         result = retry_locked_ranges(
-            elsewhere(replace(first, failures=list(first.failures))),
+            elsewhere(result),
             request,
             stores.ident,
             self.end_ts,
@@ -186,6 +216,9 @@ class _SchemaCopy(Struct):
             check_stored_safe_point(request, scope, opened.stores)
             store_id = request.store_id or opened.stores.ident.store_id
             found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
+            if found.regions.assignment is not None and not request.source.salvages:
+                for message in describe_repairs(found.regions.assignment):
+                    self.context.notify(message)
             return self.read(opened.stores, found.regions)
 
 

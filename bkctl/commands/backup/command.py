@@ -31,8 +31,9 @@ store with the base backup, which is slower but equally exact. To avoid that, --
 keeps a service GC safe point from one nightly backup to the next.
 
 A backup is finalized atomically, and only if every key range succeeds and all keys are covered.
---allow-gaps finalizes it anyway and lists the uncovered keys. If a store is corrupt, --skip-damaged
-backs up the data that is still readable (docs/backups.md).
+--allow-gaps finalizes it anyway and lists the uncovered keys. If one of several stores is corrupt,
+its keys are read from other replicas. If no replica has them, --skip-damaged backs up the data that
+is still readable (docs/backups.md).
 
 If Regions split, merged or moved after the Region map was created, bkctl plans again, up to three
 times: it takes a new snapshot of a running store and reloads the map (from --pd with --region-map
@@ -58,8 +59,8 @@ input, nothing was started; 3 some key ranges failed, the backup is not
 finalized, and finished ranges are kept for --resume; 4 like 3, but all ranges
 failed because of transaction locks; 6 another run is backing up this store or
 holds the repository lock, nothing was started; 7 finalized, but some Regions
-had no Raft quorum (--allow-minority); 8 finalized without the keys that a
-corrupt store has lost (--skip-damaged); 129/130/143 interrupted.
+had no Raft quorum (--allow-minority); 8 finalized, but some keys are lost or
+uncertain (--skip-damaged); 129/130/143 interrupted.
 """
 
 

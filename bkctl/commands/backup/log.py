@@ -16,15 +16,17 @@ if TYPE_CHECKING:
 
     from bkctl.codec.cipher import Cipher
     from bkctl.repository.backup_dir.report import RangeError, Report
+    from bkctl.repository.backupmeta.key_set import UncoveredKeys
     from bkctl.storage.url import StorageSpec
 
-_NAME_HINT = (
-    "--skip-damaged could not skip this corruption, because it was found only while reading "
-    "records. To skip the affected keys too, run the backup with a --name that ends in -partial"
-)
 _SALVAGE_HINT = (
-    "the store is corrupt. Back up another replica to get all data, or use --skip-damaged to "
-    "back up the readable data (docs/backups.md)"
+    "the store is corrupt. Add --db for the cluster's other stores to read the damaged keys from "
+    "their replicas, or use --skip-damaged to back up the readable data; bkctl doctor with the "
+    "same --db shows what can be saved"
+)
+_NO_REPLICA_HINT = (
+    "the stores are corrupt. Use --skip-damaged to back up the readable data; bkctl doctor with "
+    "the same --db shows what can be saved"
 )
 _EMPTY = (
     "the backup is empty: the store has no transactional data as of --end-ts; if it holds RawKV "
@@ -49,8 +51,12 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
         log.warning("empty", _EMPTY)
     if report.uncovered:
         _log_uncovered(report)
+    for repair in report.repairs:
+        log.warning("repair", repair)
     if report.lost:
         _log_lost(report)
+    if report.uncertain:
+        _log_uncertain(report)
     if report.replicas:
         _log_replicas(report)
     if report.minority:
@@ -61,8 +67,8 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
         )
         log.warning("minority", message, regions=count)
     log_errors(report.errors)
-    if any(error.kind == CorruptionError.kind for error in report.errors):
-        log.info("notice", _NAME_HINT if salvages else _SALVAGE_HINT)
+    if not salvages and any(error.kind == CorruptionError.kind for error in report.errors):
+        log.info("notice", _NO_REPLICA_HINT if report.repairs else _SALVAGE_HINT)
     if is_part and report.status == "ok":
         message = f"{report.name}: store {report.store_id} has finished its share"
         log.detail("part_finished", message, name=report.name, store_id=report.store_id)
@@ -166,15 +172,28 @@ def _log_lost(report: Report) -> None:
     from bkctl.repository.backupmeta.key_set import KeySet
 
     keys = KeySet.of(each.keys for each in report.lost)
-    reasons = list(dict.fromkeys(each.reason for each in report.lost))
-    reason_list = "; ".join(reasons[:_MAX_REASONS])
-    if len(reasons) > _MAX_REASONS:
-        reason_list += f"; and {len(reasons) - _MAX_REASONS:,} more"
     message = (
         f"the backup omits keys {keys}, which cannot be read from the corrupt store: "
-        f"{reason_list}; report.json lists all omitted key ranges"
+        f"{_reasons(report.lost)}; report.json lists all omitted key ranges"
     )
     log.warning("lost", message, ranges=len(keys.ranges))
+
+
+def _log_uncertain(report: Report) -> None:
+    from bkctl.repository.backupmeta.key_set import KeySet
+
+    keys = KeySet.of(each.keys for each in report.uncertain)
+    message = (
+        f"keys {keys} are uncertain, so their rows may be missing, outdated or already deleted: "
+        f"{_reasons(report.uncertain)}; report.json lists all uncertain key ranges"
+    )
+    log.warning("uncertain", message, ranges=len(keys.ranges))
+
+
+def _reasons(ranges: Sequence[UncoveredKeys]) -> str:
+    reasons = list(dict.fromkeys(each.reason for each in ranges))
+    more = len(reasons) - _MAX_REASONS
+    return "; ".join(reasons[:_MAX_REASONS]) + (f"; and {more:,} more" if more > 0 else "")
 
 
 def _log_uncovered(report: Report) -> None:

@@ -340,13 +340,15 @@ class BackupOptions(OptionGroup, frozen=True):
 
         Unless the user chose explicitly, it does so with --pd, and in a local backup of stopped
         TiKV stores without --part, because no TiKV process will resolve their locks.
-        --skip-damaged and --raw turn this default off.
+        --raw turns this default off, as does --skip-damaged if a store is running.
         """
         from bkctl.store.datadir.layout import is_in_use
 
         if self.locks.resolve_locks is not None:
             return self.locks.resolve_locks
-        if self.skip_damaged or self.raw.raw:
+        if self.raw.raw:
+            return False
+        if self.skip_damaged and any(is_in_use(store.path) for store in stores):
             return False
         if self.pd or dask or self.parts.part:
             return bool(self.pd)

@@ -64,7 +64,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
     log_ending(report, salvages=request.source.salvages)
     log_resumable(report)
     _end_if_unfinished(report, stop)
-    if report.lost:
+    if report.is_damaged:
         raise typer.Exit(_PARTIAL)
     if report.minority:
         raise typer.Exit(_MINORITY)
@@ -208,6 +208,11 @@ def _print_summary(report: Report) -> None:
         f"{counts.skipped} skipped"
     )
     print_figures(page, report)
+    if report.is_damaged:
+        page.line(
+            f"  damage  {format_count(len(report.lost), 'key range')} lost, "
+            f"{len(report.uncertain):,} uncertain, listed in report.json"
+        )
     if report.decided_locks:
         count = format_count(len(report.decided_locks), "lock")
         page.line(f"  locks   {count} resolved by transaction status, listed in report.json")

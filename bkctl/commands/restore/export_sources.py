@@ -92,9 +92,9 @@ def stores_to_read(
     from bkctl.export.output.check_destination import split_destination
     from bkctl.store.datadir.layout import is_in_use
 
-    first, *others = access.openings(paths, api_version=raw.api_number, store_id=store_id)
-    if request.skips_damaged and not others:  # with several stores, the user omits the corrupt one
-        first = structs.replace(first, salvages=True)
+    first, *others = access.openings(
+        paths, api_version=raw.api_number, salvages=request.skips_damaged, store_id=store_id
+    )
     if at is None:
         check_clock(store.path for store in (first, *others))
         original_ts = destination.saved_settings().get("end_ts") if request.resume else None

@@ -15,10 +15,11 @@ from bkctl.backup.dispatch.split_ranges import Sizes
 from bkctl.backup.finalize.recovery_point import with_store_states
 from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.model.context import Claimed, Job, RunContext, StoreReads
+from bkctl.backup.model.key_coverage import disjoint_lost_keys
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
-from bkctl.backup.plan.build_plan import may_have_schemas_in, plan_reads
+from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
 from bkctl.backup.plan.damaged_store import find_corruption_losses
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
@@ -34,14 +35,14 @@ from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.store.scan.table_cache import Tables
 from bkctl.tidb.schema.meta_reader import SchemaReader
-from bkctl.tidb.tablecodec import table_of
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
@@ -103,9 +104,15 @@ class StoreContents:
             scope = replace(scope, keys=self.tables.keys)
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
-        found, lost = find_corruption_losses(job, found, is_cancelled)
+        job = replace(job, may_omit=request.source.salvages)
+        found, lost = find_corruption_losses(job, found)
         read = plan_reads(job, found, executor.find_changes, lost)
-        self.lost = tuple(self._lost(read.lost))
+        self._planned_losses = self.lost = (
+            *self._lost(read.lost),
+            *self._lost(read.uncertain, "uncertain keys"),
+            *_damaged_schemas(found.regions, stores, scope),
+        )
+        self.notes += read.repairs
         self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
         self.minority, self.refused = read.minority, read.refused
         self._job, self._read = job, with_store_states(job, read)
@@ -134,6 +141,8 @@ class StoreContents:
         that are later than this machine's clock.
         """
         result = run_plan(self._job, self._read, claimed, context, specify)
+        self.lost = (*self._planned_losses, *self._lost(result.lost))
+        self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)
         return result
@@ -157,12 +166,12 @@ class StoreContents:
             )
             return Schemas()
 
-    def _lost(self, lost: Iterable[UncoveredKeys]) -> Iterator[str]:
-        """Yield a message for each key range that is lost because a store file is corrupt."""
+    def _lost(self, lost: Iterable[UncoveredKeys], what: str = "keys") -> Iterator[str]:
+        """Yield a message for each key range that is lost or uncertain."""
         for each in lost:
             table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
             prefix = "" if table is None else f"table {table.shown_name}: "
-            yield f"{prefix}keys {KeySet((each.keys,))}: {each.reason}"
+            yield f"{prefix}{what} {KeySet((each.keys,))}: {each.reason}"
 
     def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: BackupRequest) -> Iterator[str]:
         """Yield a message for each table or key range to export that the stores are missing.
@@ -191,6 +200,24 @@ class StoreContents:
                 "pass --allow-gaps to export the available data"
             )
         yield from lines
+
+
+def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator[str]:
+    """Yield a message for each lost or uncertain part of TiDB's schemas.
+
+    An export does not read the rows of a table whose definition is missing, so it has to say so.
+    """
+    found = regions.assignment
+    if found is None or not regions.skips_damaged or scope.is_raw:
+        return
+    if may_have_schemas_in(stores) or scope.keys is not None:
+        unreported = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
+        for what, ranges in (("keys", found.lost), ("uncertain keys", found.uncertain)):
+            for each in disjoint_lost_keys(ranges, unreported):
+                yield (
+                    f"TiDB's schemas: {what} {KeySet((each.keys,))}: tables may be missing or have "
+                    f"outdated definitions: {each.reason}"
+                )
 
 
 @contextlib.contextmanager

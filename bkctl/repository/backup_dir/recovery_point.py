@@ -121,7 +121,7 @@ def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = T
     """
     if report is None:
         return 0 if is_own else end_ts
-    if report.minority or report.lost or any(map(_reports_unread_raft_log, report.notes)):
+    if report.minority or report.is_damaged or any(map(_reports_unread_raft_log, report.notes)):
         return 0
     if report.started_at and is_in_future(end_ts, report.started_at):
         return max(0, compose(max(0, int(report.started_at * 1000))) - IN_FLIGHT)

@@ -8,7 +8,7 @@
      "covered": [{"start_key", "end_key", "start_ts", "through", "compared": true}...],
      "complete_through",
      "uncovered": [{"start_key", "end_key", "region_id", "reason"}...],
-     "lost": [the same...],
+     "lost": [the same...], "uncertain": [the same...], "repairs": [texts...],
      "replicas": [see `report_replica`...], "minority": [region ids...], "notes": [texts...],
      "storage", "started_at", "codec", "resumed", "base", "base_end_ts", "base_sha256",
      "merged_from": [names...], "merged_sha256",
@@ -31,6 +31,9 @@ optional:
     uncovered          requested key ranges that are not in the backup
     lost               key ranges lost to store corruption; the backup is then `partial`, and
                        is finalized only if that was requested
+    uncertain          key ranges that were read from a damaged source, so that rows may be missing,
+                       outdated or already deleted; the backup is then `partial` too
+    repairs            warnings about damage that was worked around
     replicas           the state of the replica of each Region that was read
     minority           Regions read without a Raft quorum, which may be missing writes
     notes              human-readable remarks
@@ -200,6 +203,13 @@ class Report(Struct, frozen=True):
     pace: Pace | None = None
     sequences: tuple[StoreSequence, ...] = ()
     held_back_bytes: Count = 0
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    repairs: tuple[str, ...] = ()
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether any keys are lost or uncertain, which makes the backup partial."""
+        return bool(self.lost or self.uncertain)
 
     @property
     def store_sequences(self) -> tuple[StoreSequence, ...]:
@@ -290,6 +300,10 @@ class Report(Struct, frozen=True):
             document["complete_through"] = self.complete_through
         if self.lost:
             document["lost"] = list(map(written, self.lost))
+        if self.uncertain:
+            document["uncertain"] = list(map(written, self.uncertain))
+        if self.repairs:
+            document["repairs"] = list(self.repairs)
         if self.replicas:
             document["replicas"] = [structs.asdict(each) for each in self.replicas]
         if self.minority:

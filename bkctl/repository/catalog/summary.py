@@ -367,7 +367,11 @@ def _why_unfinished(
 
 def _completeness_remark(facts: BackupFacts, report: Report | None) -> str:
     if facts.is_partial:
-        return "partial backup: keys are missing because the store was corrupt"
+        return (
+            "partial backup: rows may be missing or outdated"
+            if report is not None and report.uncertain
+            else "partial backup: keys are missing because the store was corrupt"
+        )
     if not facts.is_lacking:
         return ""
     if report is None:

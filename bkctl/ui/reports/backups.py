@@ -307,6 +307,12 @@ def _print_report(page: Page, details: BackupDetails) -> None:
     for lost in report.lost[:_MAX_LISTED]:
         page.line(f"  lost {format_key_range(lost.keys)}: {with_names(lost.reason)}")
     _print_rest(page, len(report.lost) - _MAX_LISTED, "lost range")
+    for each in report.uncertain[:_MAX_LISTED]:
+        page.line(f"  uncertain {format_key_range(each.keys)}: {with_names(each.reason)}")
+    _print_rest(page, len(report.uncertain) - _MAX_LISTED, "uncertain range")
+    for repair in report.repairs[:_MAX_LISTED]:
+        page.line(f"  warning: {repair}")
+    _print_rest(page, len(report.repairs) - _MAX_LISTED, "warning")
     for skipped in report.skipped[:_MAX_LISTED]:
         page.line(f"  skipped region {skipped.region_id}: {skipped.reason}")
     _print_rest(page, len(report.skipped) - _MAX_LISTED, "skipped region")
