@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
-from bkctl.backup.dispatch.lock_retry import Again
+from bkctl.backup.dispatch.lock_retry import LOCKED, Again, joined
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
@@ -35,6 +35,7 @@ from bkctl.backup.plan.damaged_store import (
     has_unreadable_keys,
     hide,
     retry_without_corrupt_keys,
+    undecided_keys,
 )
 from bkctl.backup.plan.open_stores import RenewableStores, can_repair, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
@@ -43,6 +44,7 @@ from bkctl.backup.plan.retries import (
     retry_locked_ranges,
     retry_on_other_hosts,
     retry_on_other_replicas,
+    retry_without_corrupt_stores,
 )
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
@@ -92,6 +94,11 @@ def run_plan(
         retry = _RangeRetry(job, task, context, read.doubtful)
         again = partial(_run, job, task, context=context)
         result = retry_on_other_replicas(result, read.current, again)
+        # The report could not list a Region whose quorum is lost only in a retry.
+        with_quorum = replace(job, request=replace(request, allow_minority=False))
+        result = retry_without_corrupt_stores(
+            result, job.stores, replace(retry, job=with_quorum), context
+        )
         elsewhere = partial(
             retry_on_other_hosts, again=retry, context=context, attempts=len(job.stores.sources)
         )
@@ -107,11 +114,34 @@ def run_plan(
                 _retry_locked_ranges(result, job, repair, context) if result.repairs else result
             )
         if job.may_omit:
+            result, task = _omit_undecided_keys(result, job, task, read, context)
+            again = partial(_run, job, task, context=context)
             result = retry_without_corrupt_keys(result, again, with_locked=request.resolve_locks)
         if not has_unreadable_keys(job, result):  # Otherwise the backup starts again as partial.
             context.executor.dismiss()
     result.failures += read.refused
     return result
+
+
+def _omit_undecided_keys(
+    result: RunResult, job: Job, task: BackupTask, read: ReadPlan, context: RunContext
+) -> tuple[RunResult, BackupTask]:
+    """Retry the locked ranges without the keys whose locks cannot be resolved, which are lost.
+
+    Return the updated result, and the workers' settings that hide these keys.
+    """
+    locked = [each.backup_range for each in result.failures if each.kind == LOCKED]
+    if not (locked and job.request.resolve_locks) or result.cancelled:
+        return result, task
+    known = KeySet.of(each.keys for each in read.lost)
+    found = undecided_keys(locked, task, context.is_cancelled)
+    lost = [each for each in found if not known.has(each.keys)]
+    hidden = known | KeySet.of(each.keys for each in lost)
+    spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
+    task = replace(task, hidden=hide(spans, job.scope, job.stores, "undecided"))
+    others = [each for each in result.failures if each.kind != LOCKED]
+    again = _run(job, task, sorted(locked, key=span_of), context)
+    return joined(replace(result, lost=[*result.lost, *lost]), again, others), task
 
 
 def _retry_locked_ranges(

@@ -7,8 +7,9 @@ Stores are opened, and ranges are read, on the machine that has the store
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -61,6 +62,14 @@ class Runner(Protocol):
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
         """Wait up to `timeout` seconds for events, and return those that occurred."""
+
+
+@runtime_checkable
+class ExcludesStores(Protocol):
+    """An executor that can open the stores of a cluster without one of them."""
+
+    def without_store(self, source: OpenStore) -> AbstractContextManager[None]:
+        """Return a context manager within which `open_stores` leaves out the store `source`."""
 
 
 class Executor(Runner, Protocol):

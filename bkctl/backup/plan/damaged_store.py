@@ -10,7 +10,7 @@ deleted.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -19,9 +19,12 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, joined
 from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,6 +42,10 @@ SUFFIX = "-partial"
 
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
+_UNDECIDED = (
+    "the key is locked by a transaction whose outcome is unknown, because no store has its primary "
+    "key intact"
+)
 
 
 def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
@@ -92,7 +99,7 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
     return {"skip-damaged (a hash of the lost keys)": digest.hexdigest()[:16]}
 
 
-def hide(lost: Iterable[Span], scope: Scope, stores: Stores) -> Path:
+def hide(lost: Iterable[Span], scope: Scope, stores: Stores, name: str = "hidden") -> Path:
     """Write the key ranges `lost` to corruption to a file, so that workers skip them.
 
     Return the path of the file, which is added to a store snapshot.
@@ -101,7 +108,7 @@ def hide(lost: Iterable[Span], scope: Scope, stores: Stores) -> Path:
 
     # Keys of an encrypted store must not be written to a plaintext file.
     source = next((each for each in stores.sources if each.is_encrypted), stores.first)
-    return source.add_file("hidden", HiddenKeys(lost, scope.families).write())
+    return source.add_file(name, HiddenKeys(lost, scope.families).write())
 
 
 def has_unreadable_keys(job: Job, result: RunResult) -> bool:
@@ -110,6 +117,30 @@ def has_unreadable_keys(job: Job, result: RunResult) -> bool:
         return False
     kinds = {CorruptionError.kind, *([LOCKED] if job.request.resolve_locks else [])}
     return bool(result.failures) and all(each.kind in kinds for each in result.failures)
+
+
+def undecided_keys(
+    locked: Sequence[BackupRange], task: BackupTask, is_cancelled: Callable[[], bool]
+) -> list[UncoveredKeys]:
+    """Return every key in the `locked` ranges whose transaction has an unknown outcome."""
+    helper = Helper(_lock_finder, "salvage", is_cancelled)
+    try:
+        batches = helper.ask(RangeJob(task, tuple(enumerate(locked))))
+        return [
+            UncoveredKeys(KeyRange(key, key + b"\0"), 0, _UNDECIDED)
+            for batch in batches
+            for key in batch
+        ]
+    except HelperDiedError as e:
+        raise reader_death_error(task.views[locked[0].view].source, e) from None
+    finally:
+        helper.close()
+
+
+def _lock_finder() -> Callable[[RangeJob], Iterator[list[bytes]]]:
+    from bkctl.backup.worker.undecided_locks import find_undecided_locks
+
+    return find_undecided_locks
 
 
 def retry_without_corrupt_keys(

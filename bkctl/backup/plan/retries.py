@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.backup.dispatch.executor import ExcludesStores
 from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
 from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.model.range_progress import span_of
+from bkctl.cluster.stores import Stores
 from bkctl.errors import CorruptionError
+from bkctl.regions.check import NOT_LEADER
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
@@ -46,6 +49,35 @@ def retry_corrupt_ranges(result: RunResult, again: Again) -> RunResult:
     return joined(
         result, again(sorted((each.backup_range for each in failed), key=span_of)), others
     )
+
+
+def retry_without_corrupt_stores(
+    result: RunResult, stores: Stores, again: Again, context: RunContext
+) -> RunResult:
+    """Read the ranges that failed on corruption in a remote store from the other stores.
+
+    Return `result` updated. A range stays failed if the other stores have no quorum for it.
+    """
+    executor, first = context.executor, list(result.failures)
+    if not isinstance(executor, ExcludesStores) or len(stores.sources) == 1:
+        return result
+    for view, source in enumerate(stores.sources):
+        failed = [e for e in first if (e.kind, e.backup_range.view) == (CorruptionError.kind, view)]
+        if not failed or result.cancelled:
+            continue
+        with executor.without_store(source):
+            retried = again(sorted((each.backup_range for each in failed), key=span_of))
+        retried.failures = [
+            replace(each, kind=CorruptionError.kind, message=f"{failed[0].message}; {each.message}")
+            if each.kind == NOT_LEADER
+            else each
+            for each in retried.failures
+        ]
+        retried.repairs += (
+            f"{each.message}; the range was read again without this store" for each in failed
+        )
+        result = joined(result, retried, [each for each in result.failures if each not in failed])
+    return result
 
 
 def retry_on_other_replicas(

@@ -13,12 +13,13 @@ from msgspec import Struct
 from bkctl.backup.dask.cluster_file import ClusterStore, Place
 from bkctl.backup.dask.executor import DaskExecutor
 from bkctl.backup.dask.open_stores import Readers, StoreFailedError
-from bkctl.backup.dask.remote import RemoteAgent
+from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
 from bkctl.backup.dask.scheduler import RESOURCE, Scheduler, import_dask
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.topology.login import Login
 from bkctl.backup.topology.open_files import raise_open_file_limit
 from bkctl.backup.topology.topology_file import Host, Instance, Topology
+from bkctl.cluster.open_store import OpenStore
 from bkctl.errors import BkctlError, WorkerDiedError, missing_library
 from bkctl.storage.relay import RelayServer
 from bkctl.storage.url import StorageSpec
@@ -85,6 +86,17 @@ class TopologyExecutor(DaskExecutor):
         self._stores = [store for store in self._stores if store is not failed.store]
         self._warn(f"{failed.cause}; continuing without this store")
         return True
+
+    @contextlib.contextmanager
+    def without_store(self, source: OpenStore) -> Iterator[None]:
+        """Leave out the store `source` whenever stores are opened inside the `with` statement."""
+        assert isinstance(source, RemoteSource)
+        before, excluded = self._stores, source.agent.store
+        self._stores = [store for store in before if store is not excluded] or before
+        try:
+            yield
+        finally:
+            self._stores = [each for each in before if each is excluded or each in self._stores]
 
     def _no_worker_message(self, own: Readers) -> str:
         message = f"{own.store.label}: the process that read the store was lost ({own.loss_reason})"
