@@ -145,7 +145,7 @@ def test_incompatible_options_are_refused(tmp_path: Path) -> None:
     done = real(tmp_path, stores, "--wal-dir", tmp_path)
     assert done.code == 2
     assert (
-        "--wal-dir applies to a single store and cannot be used with several --against"
+        "--wal-dir applies to a single store, but --against selects"
         in done.stderr
     )
     done = real(tmp_path, [tmp_path / "none*"])

@@ -12,6 +12,7 @@ import typer
 
 from bkctl.commands.framework.declare import WorkDir, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
+from bkctl.commands.options.store_dirs import dirs_by_store
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.store.datadir.priority import Priority
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Recovery(str, Enum):
-    """How to handle a corrupt tail of the store's MANIFEST or WAL."""
+    """How to handle a store whose MANIFEST or WAL is corrupt."""
 
     STRICT = "strict"
     POINT_IN_TIME = "point-in-time"
@@ -60,22 +61,26 @@ class SourceAccess(OptionGroup, frozen=True):
         COMPARED,
     ] = RaftLogMode.COMMITTED
     raft_dir: Annotated[
-        Path | None,
+        list[Path] | None,
         option(
             "--raft-dir",
             metavar="PATH",
             help=(
                 "Raft log directory (raft-engine/ or raft/), if it is outside the TiKV data "
-                "directory."
+                "directory. With several stores, repeat the option in the order of --db, or "
+                "specify DB=PATH for each store that needs it."
             ),
         ),
     ] = None
     wal_dir: Annotated[
-        Path | None,
+        list[Path] | None,
         option(
             "--wal-dir",
             metavar="PATH",
-            help="RocksDB write-ahead log (WAL) directory, if it is outside --db.",
+            help=(
+                "RocksDB write-ahead log (WAL) directory, if it is outside --db. With several "
+                "stores, repeat the option like --raft-dir."
+            ),
         ),
     ] = None
     work_dir: WorkDir = None
@@ -85,7 +90,9 @@ class SourceAccess(OptionGroup, frozen=True):
             "--recovery",
             help=(
                 "What to do if the end of the store's WAL or MANIFEST is corrupt: fail (strict), "
-                "or use the records before the corruption (point-in-time)."
+                "or use the records before the corruption (point-in-time). If the MANIFEST or the "
+                "raft column family is lost, rebuild reconstructs the store from its SST files; "
+                "it requires --skip-damaged, and deleted rows can reappear."
             ),
         ),
         COMPARED,
@@ -143,23 +150,26 @@ class SourceAccess(OptionGroup, frozen=True):
         from bkctl.store.open_store import SourceOptions
 
         read_limit = rate("--read-limit", self.read_limit)
+        if self.recovery is Recovery.REBUILD and not salvages:
+            raise UsageError(
+                "--recovery rebuild requires --skip-damaged, because a rebuilt store can have "
+                "missing or deleted rows; add --skip-damaged to bkctl backup or bkctl export"
+            )
         paths = [path for each in stores or () for path in _matches(name, each)]
         paths = [store for path in paths for store in _stores_at(name, path)]
-        for option_name, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir)):
-            if given is not None and len(paths) > 1:
-                raise UsageError(
-                    f"{option_name} applies to a single store and cannot be used with several "
-                    f"{name} stores"
-                )
+        wal_dirs, raft_dirs = (
+            dirs_by_store(each, given or (), name, paths, is_ordered=len(paths) == len(stores or ()))
+            for each, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir))
+        )
         return [
             SourceOptions(
                 path,
                 self.work_dir,
-                self.wal_dir,
+                wal_dir,
                 self.recovery is Recovery.POINT_IN_TIME,
                 api_version,
                 self.raft_log,
-                self.raft_dir,
+                raft_dir,
                 master_key=self.master_key,
                 salvages=salvages,
                 store_id=store_id,
@@ -168,7 +178,7 @@ class SourceAccess(OptionGroup, frozen=True):
                 priority=self.priority,
                 rebuilds=self.recovery is Recovery.REBUILD,
             )
-            for path in paths
+            for path, wal_dir, raft_dir in zip(paths, wal_dirs, raft_dirs, strict=True)
         ]
 
 
