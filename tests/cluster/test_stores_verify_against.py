@@ -144,10 +144,7 @@ def test_incompatible_options_are_refused(tmp_path: Path) -> None:
     assert "specify --region-map store, or remove --region-map" in done.stderr
     done = real(tmp_path, stores, "--wal-dir", tmp_path)
     assert done.code == 2
-    assert (
-        "--wal-dir applies to a single store, but --against selects"
-        in done.stderr
-    )
+    assert "--wal-dir applies to a single store, but --against selects" in done.stderr
     done = real(tmp_path, [tmp_path / "none*"])
     assert (done.code, "--against" in done.stderr) == (2, True)
 

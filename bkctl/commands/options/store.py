@@ -108,6 +108,18 @@ class SourceAccess(OptionGroup, frozen=True):
             ),
         ),
     ] = None
+    data_key: Annotated[
+        list[Path] | None,
+        option(
+            "--data-key",
+            metavar="FILE",
+            help=(
+                "File with the unwrapped data key of a store whose master key is in a KMS, as raw "
+                "bytes, hexadecimal or Base64. Without it, bkctl prints the cloud command that "
+                "unwraps the key. With several stores, repeat the option in any order."
+            ),
+        ),
+    ] = None
     read_limit: Annotated[
         str | None,
         option(
@@ -158,7 +170,9 @@ class SourceAccess(OptionGroup, frozen=True):
         paths = [path for each in stores or () for path in _matches(name, each)]
         paths = [store for path in paths for store in _stores_at(name, path)]
         wal_dirs, raft_dirs = (
-            dirs_by_store(each, given or (), name, paths, is_ordered=len(paths) == len(stores or ()))
+            dirs_by_store(
+                each, given or (), name, paths, is_ordered=len(paths) == len(stores or ())
+            )
             for each, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir))
         )
         return [
@@ -170,7 +184,7 @@ class SourceAccess(OptionGroup, frozen=True):
                 api_version,
                 self.raft_log,
                 raft_dir,
-                master_key=self.master_key,
+                master_key=self._key_file(path),
                 salvages=salvages,
                 store_id=store_id,
                 warn=lambda message: log.warning("key_file", message),
@@ -180,6 +194,14 @@ class SourceAccess(OptionGroup, frozen=True):
             )
             for path, wal_dir, raft_dir in zip(paths, wal_dirs, raft_dirs, strict=True)
         ]
+
+    def _key_file(self, store: Path) -> Path | None:
+        """Return the file that decrypts the store's key dictionary: its data key or master key."""
+        if not self.data_key:
+            return self.master_key
+        from bkctl.store.encryption.data_key_choice import data_key_of
+
+        return data_key_of(store, self.data_key) or self.master_key
 
 
 Dbs = Annotated[

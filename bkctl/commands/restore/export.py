@@ -81,7 +81,7 @@ some tables cannot be exported; 129/130/143 interrupted.
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
-    | {"master_key", "pd"}
+    | {"master_key", "data_key", "pd"}
 )
 """The options that apply only to exports from backups, and only to exports from stores."""
 _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8

@@ -30,6 +30,7 @@ class TikvConfig(Struct, frozen=True):
     - `data_dir`: the path under which TiKV used its data directory.
     - `master_keys`: the master key files for encryption at rest, the current one first.
     - `kms_vendor`, `kms_key`: the vendor and key ID of a master key that is held in a KMS.
+    - `kms_region`, `kms_vault`: the AWS region or the URL of the Azure key vault that has that key.
     """
 
     path: Path
@@ -38,6 +39,8 @@ class TikvConfig(Struct, frozen=True):
     master_keys: tuple[Path, ...] = ()
     kms_vendor: str = ""
     kms_key: str = ""
+    kms_region: str = ""
+    kms_vault: str = ""
 
 
 def read_tikv_config(db_dir: Path) -> TikvConfig | None:
@@ -77,6 +80,8 @@ def _parse(path: Path) -> TikvConfig:
         tuple(Path(name) for name in files if os.path.isabs(name)),
         _text(kms, "vendor"),
         _text(kms, "key-id"),
+        _text(kms, "region"),
+        _text(_table(kms, "azure"), "keyvault-url"),
     )
 
 

@@ -85,7 +85,7 @@ class AtRest:
         """Return the encryption key of a store file, or None if the file is not encrypted.
 
         The answer reflects `file.dict` as of the last `refresh`. Raise SourceError if the
-        encryption method is unknown or the master key is wrong, missing or held in a KMS. Raise
+        encryption method is unknown or the master key is wrong or missing. Raise
         CorruptionError if an encryption dictionary is corrupt.
         """
         info = self._info(path)

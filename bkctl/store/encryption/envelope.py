@@ -14,7 +14,6 @@ Source: TiKV's components/encryption, encrypted_file/header.rs, master_key/{mem,
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
 from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
@@ -25,7 +24,7 @@ from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.store.encryption.master_key import MasterKey, MasterKeys
+from bkctl.store.encryption.master_key import MasterKeys
 
 HEADER_SIZE = 16
 PLAIN_VERSION, LOG_VERSION = 1, 2
@@ -81,7 +80,7 @@ def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
     """Read the encryption dictionary at `path` and return its decrypted content.
 
     No master key is needed if the dictionary is not encrypted. Raise SourceError if the master key
-    is wrong, missing or held in a KMS, and CorruptionError if the file is corrupt.
+    is wrong or missing, and CorruptionError if the file is corrupt.
     """
     try:
         data = read_small(path, _MAX_BYTES)
@@ -103,8 +102,8 @@ def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
 def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
     """Parse the EncryptedContent message of an encryption dictionary and return its plaintext.
 
-    Raise SourceError if the master key is wrong, missing or held in a KMS. Raise CorruptionError if
-    the message is corrupt.
+    Raise SourceError if the master key is wrong or missing, and CorruptionError if the message is
+    corrupt.
     """
     try:
         encrypted = parse(encryptionpb_pb2.EncryptedContent, content)
@@ -120,31 +119,36 @@ def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
             f"{path}: cannot decrypt the file: bkctl does not support the encryption method "
             f"{method_name}"
         )
-    if "kms_vendor" in metadata or "kms_ciphertext_key" in metadata:
-        vendor = metadata.get("kms_vendor", b"").decode("utf-8", "replace")
-        raise SourceError(
-            f"{path}: cannot decrypt the file: its master key is held in a KMS "
-            f"({master_keys.kms_name(vendor)}), which bkctl does not support; back up the store "
-            "through the running cluster with br, or configure TiKV to use a master key file"
-        )
     nonce, tag = metadata.get("iv", b""), metadata.get("aes_gcm_tag", b"")
     if len(nonce) != _NONCE_SIZE or len(tag) != _TAG_SIZE:
         raise CorruptionError(
             f"{path}: the encryption dictionary is corrupt: its initialization vector (IV) or "
             "authentication tag is missing or has the wrong size"
         )
-    return _decrypt(nonce, encrypted.content + tag, path, master_keys)
-
-
-def _decrypt(nonce: bytes, encrypted: bytes, path: Path, master_keys: MasterKeys) -> bytes:
-    tried: Sequence[MasterKey] = master_keys.load(path)
+    tried = master_keys.load_unwrapped() if _uses_kms(encrypted) else master_keys.load(path)
     for key in tried:
         try:
-            return AESGCM(key.key).decrypt(nonce, encrypted, None)
+            return AESGCM(key.key).decrypt(nonce, encrypted.content + tag, None)
         except InvalidTag:
             continue
+    if _uses_kms(encrypted):
+        vendor = metadata.get("kms_vendor", b"").decode("utf-8", "replace")
+        raise master_keys.kms_error(path, vendor, metadata.get("kms_ciphertext_key", b""))
     names = " or ".join(str(key.path) for key in tried)
     raise SourceError(
         f"{path}: cannot be decrypted with the master key in {names}: the key is outdated or "
         "belongs to another store; specify the correct key file with --master-key"
     )
+
+
+def is_kms_envelope(path: Path) -> bool:
+    """Return whether `path` is a readable encryption dictionary whose master key is in a KMS."""
+    try:
+        content = read_small(path, _MAX_BYTES)[HEADER_SIZE:]
+        return _uses_kms(parse(encryptionpb_pb2.EncryptedContent, content))
+    except (OSError, CorruptionError):
+        return False
+
+
+def _uses_kms(encrypted: encryptionpb_pb2.EncryptedContent) -> bool:
+    return "kms_vendor" in encrypted.metadata or "kms_ciphertext_key" in encrypted.metadata

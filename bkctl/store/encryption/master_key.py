@@ -4,6 +4,8 @@ A key file holds 32 bytes as 64 hexadecimal digits and a newline, the format of 
 `[security.encryption.master-key]` with type "file". The previous-master-key is also tried: after a
 key rotation, a store stays encrypted with it until TiKV is restarted.
 
+If the master key is in a KMS, the specified file holds the unwrapped data key instead (`kms`).
+
 Keys never appear in errors or in a repr.
 """
 
@@ -17,8 +19,8 @@ from pathlib import Path
 from bkctl.errors import SourceError
 from bkctl.process.files.small import read_small
 from bkctl.store.datadir.tikv_config import TikvConfig
+from bkctl.store.encryption.kms import KEY_SIZE, parse_data_key, unwrap_advice
 
-KEY_SIZE = 32
 _MAX_FILE = 4096
 
 Warn = Callable[[str], None]
@@ -37,11 +39,7 @@ def read_master_key(path: Path, warn: Warn) -> MasterKey:
 
     Raise SourceError if the file is unreadable or invalid; the error never shows its contents.
     """
-    try:
-        content = read_small(path, _MAX_FILE)
-        mode = path.stat().st_mode
-    except OSError as e:
-        raise SourceError(f"{path}: the master key cannot be read ({e.strerror})") from None
+    content, mode = _read_file(path, "master key")
     try:
         key = bytes.fromhex(content.decode("ascii").strip())
     except ValueError:
@@ -51,12 +49,34 @@ def read_master_key(path: Path, warn: Warn) -> MasterKey:
             f"{path}: invalid master key file: expected {2 * KEY_SIZE} hexadecimal digits, the "
             "format that TiKV uses"
         )
-    if mode & (stat.S_IROTH | stat.S_IWOTH):
-        warn(
-            f"{path}: other users can read or change this master key file; restrict it with "
-            "chmod o="
-        )
+    _check_mode(path, mode, "master key", warn)
     return MasterKey(path, key)
+
+
+def read_data_key(path: Path, warn: Warn) -> MasterKey:
+    """Read a file with a data key that a KMS has unwrapped; otherwise like `read_master_key`."""
+    content, mode = _read_file(path, "data key")
+    key = parse_data_key(content)
+    if key is None:
+        raise SourceError(
+            f"{path}: invalid data key file: expected the {KEY_SIZE} bytes that the KMS returns, "
+            "as raw bytes, in hexadecimal or in Base64. Run bkctl without the key to see the "
+            "command that unwraps it"
+        )
+    _check_mode(path, mode, "data key", warn)
+    return MasterKey(path, key)
+
+
+def _read_file(path: Path, what: str) -> tuple[bytes, int]:
+    try:
+        return read_small(path, _MAX_FILE), path.stat().st_mode
+    except OSError as e:
+        raise SourceError(f"{path}: the {what} cannot be read ({e.strerror})") from None
+
+
+def _check_mode(path: Path, mode: int, what: str, warn: Warn) -> None:
+    if mode & (stat.S_IROTH | stat.S_IWOTH):
+        warn(f"{path}: other users can read or change this {what} file; restrict it with chmod o=")
 
 
 class MasterKeys:
@@ -92,7 +112,20 @@ class MasterKeys:
             f"--master-key FILE{where}"
         )
 
-    def kms_name(self, vendor: str) -> str:
+    def load_unwrapped(self) -> list[MasterKey]:
+        """Return the data key that the user specified for a store with a KMS, if there is one."""
+        return [] if self._given is None else [read_data_key(self._given, self._warn)]
+
+    def kms_error(self, encrypted: Path, vendor: str, wrapped: bytes) -> SourceError:
+        """Return the error for a missing or wrong data key, with the command that yields it."""
+        wrong = "" if self._given is None else ", and no specified key file has its data key"
+        return SourceError(
+            f"{encrypted}: cannot decrypt the file: its master key is held in a KMS "
+            f"({self._kms_name(vendor)}){wrong}; "
+            f"{unwrap_advice(vendor, wrapped, self._config, encrypted)}"
+        )
+
+    def _kms_name(self, vendor: str) -> str:
         """Return the KMS vendor and, if known, the key ID, for use in messages."""
         config = self._config
         if config is not None and config.kms_key:

@@ -92,7 +92,7 @@ def test_wrong_and_missing_master_keys_are_reported(store: EncryptedStore) -> No
 def test_a_key_in_a_kms_is_rejected_with_a_specific_error(store: EncryptedStore) -> None:
     store.write_key_dict(store.master_key, kms_vendor=b"AWS", kms_ciphertext_key=b"x" * 40)
     with pytest.raises(SourceError, match=r"held in a KMS \(AWS\)"):
-        keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f")
+        keys_of(store, another_key(store)).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, 'type = "kms"\nvendor = "gcp"\nkey-id = "projects/p/key"\nregion = "r"')
     with pytest.raises(SourceError, match=r"\(gcp, key projects/p/key\)"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")

@@ -235,9 +235,9 @@ def test_missing_or_wrong_encryption_keys_give_a_one_line_error(
         ([], "--master-key FILE (" + str(store / "last_tikv.toml") + " names /var/lib/tikv"),
         (["--master-key", wrong], "cannot be decrypted with the master key in"),
         (["--master-key", tmp_path / "none"], "the master key cannot be read (No such file"),
-        (["--master-key", key], "its master key is held in a KMS (aws"),
+        (["--data-key", wrong], "its master key is held in a KMS (aws"),
     ):
-        if key in options:
+        if "--data-key" in options:
             seal_with_kms(store / "key.dict")
         refused = take(store, tmp_path / "r", window, *options)
         assert refused.code == 2
@@ -245,6 +245,10 @@ def test_missing_or_wrong_encryption_keys_give_a_one_line_error(
         assert len(refused.stderr.strip().splitlines()) == 1
         assert key.read_text().strip() not in refused.stderr
     assert not (tmp_path / "r").exists()
+    unwrapped, full = tmp_path / "data.key", windows()[0]
+    unwrapped.write_bytes(bytes.fromhex(key.read_text()))
+    taken = take(store, tmp_path / "r", full, "--data-key", wrong, "--data-key", unwrapped)
+    assert counts(taken) == {name: full[name] for name in COUNTS}
 
 
 @pytest.mark.usefixtures("at_once")
