@@ -1,7 +1,7 @@
 """Exports the rows of stores or of a backup chain to files.
 
 1. claim    claim the directory, or resume an unfinished export in it
-2. run      export the key ranges in workers; repeat tables in which a column needs a wider type
+2. run      export the key ranges in workers; repeat tables that need wider or more columns
 3. finish   write the schema files, then `metadata`, which marks the export as complete
 """
 
@@ -38,7 +38,8 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.base import map_concurrently
-from bkctl.tidb.tablecodec import META, META_END, table_of
+from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.tidb.tablecodec import META, META_END, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
 
@@ -114,24 +115,51 @@ def export(
     """
     started_at = time.time()
     settings = {**request.settings(), **contents.settings}
+    if contents.tables.id_database:
+        settings["rows_by_id"] = True
     supported = [each for each in contents.tables.tables if not each.refusal]
     schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
     with destination.taken(settings, notify, resumes=request.resume):
         run = _ExportRun(request, contents, destination, listener, is_cancelled)
         result, files = run.run_until_types_fit(executor, notify)
+        if by_id := [each for each in run.tables.tables if each.fields]:
+            database = DatabaseInfo(0, by_id[0].database, {"charset": "utf8mb4"})
+            schemas = SchemaFiles(
+                [*contents.databases, database], [*supported, *by_id], contents.schemas.policies
+            )
         report = replace(
-            _report(request, contents, _counts(contents.tables, files)),
+            _report(request, contents, _counts(run.tables, files)),
             failures=tuple(result.failures),
             is_cancelled=result.cancelled,
         )
         report = replace(report, notes=(*report.notes, *schemas.notes))
+        report = _with_schema_losses(report, request, contents, by_id)
         if report.is_whole:
             report = _finish(request, destination, contents, schemas, files, report, started_at)
     return replace(report, seconds=round(time.time() - started_at, 3))
 
 
+def _with_schema_losses(
+    report: ExportReport, request: ExportRequest, contents: Contents, by_id: Sequence[ExportedTable]
+) -> ExportReport:
+    """Add to the report that schemas are missing; `by_id` are the tables exported without one."""
+    losses = [contents.schemas.loss] if contents.schemas.loss else []
+    if not by_id:
+        return replace(report, damaged=tuple(losses))
+    note = (
+        f"tables without a schema: {len(by_id):,}, such as {by_id[0].shown_name}. Their rows are "
+        "exported with columns by ID, and can belong to system tables or dropped tables"
+    )
+    if request.skips_damaged or request.borrowed is not None:
+        losses += [f"the schema of table {each.shown_name}" for each in by_id]
+    return replace(report, notes=(*report.notes, note), damaged=tuple(losses))
+
+
 class _ExportRun:
-    """Exports the key ranges of one export in worker processes."""
+    """Exports the key ranges of one export in worker processes.
+
+    `tables` are the tables to export, including those without a schema that have been found.
+    """
 
     def __init__(
         self,
@@ -143,6 +171,7 @@ class _ExportRun:
     ) -> None:
         self._request, self._contents, self._destination = request, contents, destination
         self._listener, self._is_cancelled = listener, is_cancelled
+        self.tables = contents.tables
 
     def run_until_types_fit(
         self, executor: Executor, notify: Callable[[str], None]
@@ -155,11 +184,12 @@ class _ExportRun:
         wide = self._destination.wide()
         result, files = self._run_once(executor, wide, notify)
         while found := _too_narrow(result):
-            tables = {each.model.id: each for each in self._contents.tables.tables}
+            tables = {each.model.id: each for each in self.tables.tables}
             for table_id, columns in found.items():
                 wide[table_id] = wide.get(table_id, frozenset()) | columns
-                notify(_describe_widened(tables[table_id], columns))
-            stems = {tables[each].stem for each in found}
+                if not self.tables.lacks_schema(TablePart(table_id)):
+                    notify(_describe_widened(tables[table_id], columns))
+            stems = {tables[each].stem for each in found if each in tables}
             self._destination.remove(file.name for file in files if file.cf in stems)
             result, files = self._run_once(executor, wide, notify)
         if isinstance(executor, _PersistentExecutor):
@@ -180,8 +210,9 @@ class _ExportRun:
             )
             for each in contents.tables.tables
         ]
+        self.tables = replace(contents.tables, tables=tuple(tables)).with_found(wide)
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
-            replace(contents.tables, tables=tuple(tables)).save(folder / "tables.json")
+            self.tables.save(folder / "tables.json")
             executor.share_file(folder / "tables.json")
 
             def specify(task: BackupTask) -> BackupTask:
@@ -229,8 +260,9 @@ def _too_narrow(result: RunResult) -> Wide:
     found: dict[int, set[int]] = {}
     for failure in result.failures:
         if failure.kind == TooNarrowColumnError.kind and not result.cancelled:
-            table_id, *columns = map(int, failure.message.split())
-            found.setdefault(table_id, set()).update(columns)
+            for table in failure.message.split(";"):
+                table_id, *columns = map(int, table.split())
+                found.setdefault(table_id, set()).update(columns)
     return {table_id: frozenset(columns) for table_id, columns in found.items()}
 
 
@@ -281,7 +313,12 @@ def _report(
         end_ts=contents.end_ts,
         file_format=request.file_format,
         tables=tuple(counts),
-        notes=(*contents.notes, *_computed(request, contents), *_table_notes(contents)),
+        notes=(
+            *contents.schemas.notes,
+            *contents.notes,
+            *_computed(request, contents),
+            *_table_notes(contents),
+        ),
         backups=contents.backups,
         minority=contents.minority,
         left_out=tuple(
@@ -325,7 +362,11 @@ def _finish(
         return report
     named = [file.name for file in files if file.cf != DAMAGED]
     lists = (destination.read(file.name) for file in files if file.cf == DAMAGED)
-    damaged = (*contents.lost, *(line for text in lists for line in text.splitlines()))
+    damaged = (
+        *report.damaged,
+        *contents.lost,
+        *(line for text in lists for line in text.splitlines()),
+    )
     if damaged:
         destination.write(_DAMAGED_FILE, "".join(f"{line}\n" for line in damaged))
         named.append(_DAMAGED_FILE)

@@ -25,6 +25,7 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.restore.export_schemas import SchemaSource
 from bkctl.commands.restore.export_sources import (
     open_chain_contents,
     open_store_contents,
@@ -75,8 +76,9 @@ Exit codes: 0 exported; 1 failure; 2 invalid option, unreadable input or --to
 is not empty, nothing was started; 3 some key ranges failed, and finished ranges
 are kept for --resume; 4 like 3, but all ranges failed because of transaction
 locks; 5 the backup is corrupt; 6 another run is writing to --to; 7 some Regions
-had no Raft quorum (--allow-minority); 8 rows were skipped (--skip-damaged), or
-some tables cannot be exported; 129/130/143 interrupted.
+had no Raft quorum (--allow-minority); 8 rows were skipped or are uncertain
+(--skip-damaged), or some tables have no schema or cannot be exported;
+129/130/143 interrupted.
 """
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
 _STORE_ONLY_OPTIONS = frozenset(
@@ -87,9 +89,8 @@ _STORE_ONLY_OPTIONS = frozenset(
 _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
 _MAX_SHOWN = 50
 _SALVAGE_HINT = (
-    "use --skip-damaged to skip the unreadable data of a corrupt store. If you export from "
-    "several stores, remove the corrupt one from --db, or from a copy of the topology file, "
-    "instead"
+    "use --skip-damaged with --db to export all data that can still be read; bkctl doctor --db "
+    "PATH shows what is corrupt"
 )
 _EMPTY = "the export is empty: no rows exist at the selected time"
 
@@ -218,7 +219,11 @@ Resume = Annotated[bool, option("--resume", help="Resume an interrupted export i
 SkipDamaged = Annotated[
     bool,
     option(
-        "--skip-damaged", help="Skip corrupt data instead of failing, and list the skipped keys."
+        "--skip-damaged",
+        help=(
+            "Skip corrupt data instead of failing, and list the skipped and uncertain keys. Rows "
+            "without a schema are exported by table ID, and --at may be before the GC safe point."
+        ),
     ),
 ]
 
@@ -235,6 +240,7 @@ def export(
     at: At = None,
     files: Files,
     tables: Filter = None,
+    schemas: SchemaSource,
     resume: Resume = False,
     dry_run: options.DryRun = False,
     allow_gaps: options.AllowGaps = False,
@@ -290,6 +296,8 @@ def export(
         open_storage(folder) as storage,
     ):
         destination = Destination(storage, name)
+        borrowed = schemas.read(request, access, encryption, destination, stop.is_asked)
+        request = replace(request, borrowed=borrowed)
         contents: contextlib.AbstractContextManager[Contents]
         if is_from_stores:
             request = replace(request, is_now=at is None)
@@ -344,6 +352,8 @@ def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     backup.
     """
     unread = _BACKUP_ONLY_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
+    if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
+        unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if parameter.name in unread and source is not None and source.name == "COMMANDLINE":

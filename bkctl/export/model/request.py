@@ -7,6 +7,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.export.model.raw_kv import ExportKeyFormat
+from bkctl.export.model.schemas import BorrowedSchemas
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 
@@ -25,6 +26,7 @@ class ExportRequest(Struct, frozen=True):
     - `allow_gaps`: export the available data even if the source is missing some key ranges.
     - `skips_damaged`: skip corrupt rows instead of failing.
     - `is_now`: stores are exported as of this machine's current time, to include all their data.
+    - `borrowed`: the schemas to use instead of the source's own (--schemas-from).
     """
 
     to: StorageSpec
@@ -41,6 +43,7 @@ class ExportRequest(Struct, frozen=True):
     allow_gaps: bool = False
     skips_damaged: bool = False
     is_now: bool = False
+    borrowed: BorrowedSchemas | None = None
 
     def settings(self) -> dict[str, object]:
         """Return the settings that must be unchanged when the export is resumed."""
@@ -52,4 +55,5 @@ class ExportRequest(Struct, frozen=True):
             "time_zone": self.time_zone,
             "key_format": self.key_format.value,
             "skip_damaged": self.skips_damaged,
+            **({} if self.borrowed is None else {"schemas_from": self.borrowed.origin}),
         }

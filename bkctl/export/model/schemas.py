@@ -21,12 +21,34 @@ class Schemas(Struct, frozen=True):
     `policies` has the JSON definition of each placement policy. `document_of` is a function that
     returns a table's definition as parsed JSON, including the next values of its ID counters, such
     as AUTO_INCREMENT.
+
+    The other fields are for a rescue:
+    - `notes`: warnings about where the schemas come from, or why there are none.
+    - `loss`: why the schemas are skipped, which makes the export partial; otherwise empty.
+    - `is_locked`: a transaction has locked TiDB's meta keys, so they cannot be exported.
+    - `may_lack_tables`: the data can have rows of tables that are not in `tables`.
     """
 
     databases: tuple[DatabaseInfo, ...] = ()
     tables: tuple[TableInfo, ...] = ()
     policies: tuple[bytes, ...] = ()
     document_of: Callable[[TableInfo], Document] = _as_stored
+    notes: tuple[str, ...] = ()
+    loss: str = ""
+    is_locked: bool = False
+    may_lack_tables: bool = False
+
+
+class BorrowedSchemas(Struct, frozen=True):
+    """Schemas from another source than the rows, which `origin` names for messages.
+
+    `cluster_id` is that source's cluster and `ts` the time of the schemas, each 0 if unknown.
+    """
+
+    schemas: Schemas
+    origin: str
+    cluster_id: int
+    ts: int
 
 
 def read_schemas(schemas: SchemaReader) -> Schemas:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.export.model import raw_kv as pairs
+from bkctl.export.model import rows_by_id
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.foreign_keys import with_loadable_foreign_keys
 from bkctl.export.model.schemas import Schemas
@@ -22,7 +23,7 @@ from bkctl.tidb.schema.ddl import default_statements, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, Name, Table
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import TablePart, table_prefix
+from bkctl.tidb.tablecodec import MAX_TABLE_ID, META, META_END, TablePart, table_prefix
 from bkctl.tidb.values.supported_features import (
     UnsupportedTableError,
     describe_omissions,
@@ -50,6 +51,7 @@ class ExportedTable(Struct, frozen=True):
     - `wide`: the IDs of the columns that need a more permissive Parquet type than usual.
     - `notes`: warnings about how the exported definition differs from the original.
     - `refusal`: why bkctl cannot export the table. If set, `ids` and `model` are empty.
+    - `fields`: for a table without a schema, the fields of its rows (see `rows_by_id`).
     """
 
     database: str
@@ -59,6 +61,7 @@ class ExportedTable(Struct, frozen=True):
     wide: frozenset[int] = frozenset()
     notes: tuple[str, ...] = ()
     refusal: str = ""
+    fields: frozenset[int] = frozenset()
 
     @property
     def is_computed(self) -> bool:
@@ -87,11 +90,40 @@ class ExportedTables(Struct, frozen=True, dict=True):
     - `tables`: the selected TiDB tables, SQL views and sequences.
     - `pairs`: an extra table for the key-value pairs outside TiDB's tables, or None to skip them.
     - `has_schemas`: whether the source has TiDB schemas. If not, all keys go to `pairs`.
+    - `id_database`: the database to which rows without a schema are exported by table ID. If it is
+      empty, such rows are treated like other keys.
+    - `known_ids`: with `id_database`, the IDs of all tables and partitions that have a schema.
+    - `skips_meta`: whether to leave out the range of TiDB's meta keys, because it is locked.
     """
 
     tables: tuple[ExportedTable, ...]
     pairs: ExportedTable | None = None
     has_schemas: bool = True
+    id_database: str = ""
+    known_ids: frozenset[int] = frozenset()
+    skips_meta: bool = False
+
+    def lacks_schema(self, part: TablePart) -> bool:
+        """Return whether the keys of `part` are rows that are exported by table ID."""
+        return (
+            bool(self.id_database)
+            and part.index_id is None
+            and 0 < part.table_id < MAX_TABLE_ID
+            and part.table_id not in self.known_ids
+        )
+
+    def with_found(self, found: Mapping[int, frozenset[int]]) -> ExportedTables:
+        """Add a table for each ID in `found` that has no schema, with the fields found for it."""
+        added = [
+            self._table_by_id(table_id, fields)
+            for table_id, fields in sorted(found.items())
+            if self.lacks_schema(TablePart(table_id))
+        ]
+        return replace(self, tables=(*self.tables, *added))
+
+    def _table_by_id(self, table_id: int, fields: frozenset[int]) -> ExportedTable:
+        model = rows_by_id.table_by_id(table_id, fields)
+        return ExportedTable(self.id_database, model.name.text, model, (table_id,), fields=fields)
 
     @cached_property
     def by_id(self) -> dict[int, ExportedTable]:
@@ -118,9 +150,12 @@ class ExportedTables(Struct, frozen=True, dict=True):
     def keys(self) -> KeySet:
         """The key ranges that the export covers, as raw user keys."""
         if not self.has_schemas:
-            return ALL_KEYS
+            return ALL_KEYS - KeySet.of([KeyRange(META, META_END)] if self.skips_meta else [])
         parts = (TablePart(each) for each in self.by_id)
         rows = KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
+        if self.id_database:
+            known = (KeyRange(table_prefix(n), table_prefix(n + 1)) for n in self.known_ids)
+            rows |= KeySet.of([KeyRange(table_prefix(0), b"u")]) - KeySet.of(known)
         return rows if self.pairs is None else rows | _NON_TABLE_KEYS
 
     def save(self, path: Path) -> None:

@@ -20,6 +20,7 @@ from bkctl.export.formats.time_zone import time_zone_converter
 from bkctl.export.model.file_names import file_name
 from bkctl.export.model.raw_kv import Pairs, raw_pairs
 from bkctl.export.model.row_batch import RowBatch
+from bkctl.export.model.rows_by_id import RowsById
 from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
@@ -52,7 +53,8 @@ class TooNarrowColumnError(BkctlError):
     """An error raised when column values do not fit their Parquet types.
 
     The table must then be exported again with more permissive types. The message is the table ID
-    followed by the column IDs.
+    followed by the column IDs. For tables without a schema, it has the newly found fields instead
+    of column IDs, and semicolons between the tables.
     """
 
     kind = "too_narrow"
@@ -74,6 +76,7 @@ class RowFiles:
         self._files: list[PendingFile] = []
         self._rows = self._count = 0
         self._damaged: list[str] = []
+        self._new_fields: dict[int, set[int]] = {}
         self._saved_bytes = self.total_kvs = 0
 
     @property
@@ -88,6 +91,11 @@ class RowFiles:
         selected for export, such as index entries, are skipped.
         """
         for part, piece in by_part(batch):
+            if part is not None and self._tables.lacks_schema(part):
+                for segment in piece.segments:
+                    for entries, values in long_values.of(segment):
+                        self._write_by_id(part.table_id, entries, values)
+                continue
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
                 continue
@@ -104,6 +112,9 @@ class RowFiles:
         self._write_rows(table, pairs)
 
     def finish(self) -> list[PendingFile]:
+        if self._new_fields:
+            found = ((table_id, *fields) for table_id, fields in self._new_fields.items())
+            raise TooNarrowColumnError(";".join(" ".join(map(str, each)) for each in found))
         self._save()
         if self._damaged:
             self._save_damaged()
@@ -116,6 +127,25 @@ class RowFiles:
 
     def discard(self) -> None:
         self._saver.discard(self._files)
+
+    def _write_by_id(self, table_id: int, entries: EntrySegment, values: ByteStrings) -> None:
+        """Write rows of a table that has no schema, or record the fields that it still lacks."""
+        raw_keys, stored = decode_raw_keys(entries.keys), _merge_values(entries, values)
+        table = self._tables.by_id.get(table_id)
+        known = frozenset[int]() if table is None else table.fields
+        rows = RowsById(raw_keys, stored, known)
+        if not rows.fields <= known:
+            self._new_fields.setdefault(table_id, set()).update(rows.fields)
+        if self._new_fields:
+            return  # The range will be repeated; reading on finds all of its fields in one pass.
+        if table is not None and len(rows):
+            self._write_rows(table, rows)
+        if rows.others:
+            assert self._tables.pairs is not None
+            others = np.array(rows.others, np.int64)
+            keys = self._task.key_format.format_keys(raw_keys.take(others))
+            commit_ts = decode_timestamps(entries.keys)[others]
+            self._write_rows(self._tables.pairs, Pairs(keys, stored.take(others), commit_ts))
 
     def _write_entries(
         self, table: ExportedTable, entries: EntrySegment, values: ByteStrings

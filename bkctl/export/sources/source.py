@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.model.context import Claimed, RunContext
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.errors import UsageError
+from bkctl.export.model import rows_by_id
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas
 from bkctl.export.model.tables import (
@@ -111,9 +114,12 @@ def tables_to_export(
     Without a filter, the tables include `tikv.pairs`, an extra table for the keys outside TiDB's
     tables. Raise UsageError if the filter selects no table.
     """
+    if is_raw and request.borrowed is not None:
+        raise UsageError("--schemas-from does not apply to RawKV data; remove it")
     if request.tables is not None and not schemas.tables:
         raise UsageError(
-            "--filter: cannot select tables because the source has no TiDB schemas; omit --filter"
+            "--filter: cannot select tables because the source has no TiDB schemas; omit --filter, "
+            "or take the schemas from a backup or another store with --schemas-from"
         )
     chosen = list(chosen_tables(schemas, request.tables))
     tables = tuple(table for _, table in chosen)
@@ -122,4 +128,13 @@ def tables_to_export(
         return ExportedTables(tables, has_schemas=True), databases
     pairs = pairs_as_table(request.key_format, tables, is_raw=is_raw, api_version=api_version)
     databases = [each for each in schemas.databases if not each.is_system]
-    return ExportedTables(tables, pairs, has_schemas=bool(schemas.databases)), databases
+    exported = ExportedTables(tables, pairs, bool(schemas.databases), skips_meta=schemas.is_locked)
+    is_rescue = not is_raw and (request.skips_damaged or request.allow_gaps)
+    if schemas.may_lack_tables or (is_rescue and not schemas.databases):
+        name, taken = rows_by_id.DATABASE, {each.name.lower() for each in databases}
+        while name in taken:
+            name += "_"
+        known = {each for table in tables for each in table.ids}
+        known.update(each for info in schemas.tables for each in info.physical_ids)
+        exported = replace(exported, id_database=name, known_ids=frozenset(known))
+    return exported, databases

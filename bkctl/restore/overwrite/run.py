@@ -135,7 +135,8 @@ def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
     if chain.is_partial:
         raise UsageError(
             f"backup {name} is partial, so --as-new would delete the keys that are missing from "
-            "it (it was taken from a corrupt store). Specify a different backup"
+            "it (it was taken from a corrupt store, or as of a time that GC had passed). Specify a "
+            "different backup"
         )
     asked = KeySet.of([KeyRange(what.start_key, what.end_key)])
     holes = [hole for hole in chain.coverage.holes if hole.keys & asked]

@@ -93,7 +93,7 @@ def print_export(page: Page, report: ExportReport) -> None:
     if len(report.tables) > _MAX_SHOWN:
         page.line(f"and {len(report.tables) - _MAX_SHOWN:,} more tables (see --json)")
     for line in report.damaged[:_MAX_SHOWN]:
-        page.line(f"left out: {line}")
+        page.line(line if "uncertain keys" in line else f"left out: {line}")
     if len(report.damaged) > _MAX_SHOWN:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
     as_of = f"as of {format_ts(report.end_ts)}" if report.end_ts else "as of the backup"
