@@ -71,8 +71,7 @@ def test_one_directory_from_the_environment_or_a_file_stays_whole(
     Path(name).mkdir()
     Path("own.toml").write_text(f'wal-dir = "{name}"')
     bkctl("regions", "--db", "s/a", "--config", "own.toml")
-    monkeypatch.setenv("BKCTL_WAL_DIR", name)
-    bkctl("regions", "--db", "s/a")
+    bkctl("regions", "--db", "s/a", env={"BKCTL_WAL_DIR": name})
     assert found == [Path(name)] * 2
 
 
