@@ -95,9 +95,9 @@ class RowFiles:
         """
         for part, piece in by_part(batch):
             if part is not None and self._tables.lacks_schema(part):
+                assert self._tables.pairs is not None
                 for segment in piece.segments:
-                    for entries, values in long_values.of(segment):
-                        self._write_by_id(part.table_id, entries, values)
+                    self._write_segment(self._tables.pairs, segment, long_values, part.table_id)
                 continue
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
@@ -106,9 +106,12 @@ class RowFiles:
                 self._write_segment(table, segment, long_values)
 
     def _write_segment(
-        self, table: ExportedTable, segment: EntrySegment, long_values: LongValues
+        self, table: ExportedTable, segment: EntrySegment, long_values: LongValues, by_id: int = 0
     ) -> None:
-        """Write entries with their values. With --skip-damaged, skip those whose value is lost."""
+        """Write entries with their values. With --skip-damaged, skip those whose value is lost.
+
+        If `by_id` is set, the entries are rows of the table with that ID, which has no schema.
+        """
         pending = [segment]
         while pending:
             segment, done = pending.pop(), 0
@@ -121,7 +124,10 @@ class RowFiles:
                     row = self._skip_lost_value(table, rest, e)
                     pending += (rest.slice(row + 1, len(rest)), rest.slice(0, row))
                     break
-                self._write_entries(table, entries, values)
+                if by_id:
+                    self._write_by_id(by_id, entries, values)
+                else:
+                    self._write_entries(table, entries, values)
                 done += len(entries)
                 del values  # free them before the next values are read
 
