@@ -41,8 +41,8 @@ Example:
   # Nightly backup: incremental, with a full backup every 7 days
   bkctl backup --db /var/lib/tikv --storage /backups \\
       --incremental --full-every 7d
-  # Back up the stores of a cluster that no longer starts
-  bkctl backup --db '/mnt/tikv*' --storage /backups
+  # Find out how to save the data of a cluster that no longer starts
+  bkctl doctor --db '/mnt/tikv*'
   # Restore the latest backup into an empty cluster
   bkctl restore latest --storage /backups --pd 10.0.0.1:2379
   # Restore one table into a running TiDB, under a new name
@@ -59,9 +59,9 @@ command line overrides environment variables, which override the file.
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input, nothing
 was started; 3 some key ranges failed; 4 some key ranges failed, all because of
-transaction locks; 5 a backup is corrupt; 6 another run holds the repository
-lock; 7 backup finalized, but some Regions had no Raft quorum; 8 backup
-finalized without the keys that a corrupt store has lost;
+transaction locks; 5 a backup is corrupt, or doctor found damage; 6 another run
+holds the repository lock; 7 backup finalized, but some Regions had no Raft
+quorum; 8 finished, but corruption left some keys lost or uncertain;
 129/130/143 interrupted.
 """
 
@@ -72,6 +72,7 @@ COMMANDS = {
     "completion": "Print a tab completion script for bash, zsh or fish.",
     "copy": "Copy backups and their base backups to another repository.",
     "delete": "Delete the named backups, complete or unfinished.",
+    "doctor": "Find the damage in stores, and print the command that saves the most.",
     "export": "Export tables from a backup or stores to Parquet, CSV or SQL.",
     "get": "Read one key from a backup without restoring it.",
     "list": "List the backups in a repository, grouped by backup chain.",
@@ -95,6 +96,7 @@ _MODULES = {
     "completion": "bkctl.commands.query.completion",
     "copy": "bkctl.commands.repo.copy",
     "delete": "bkctl.commands.repo.delete",
+    "doctor": "bkctl.commands.doctor.command",
     "export": "bkctl.commands.restore.export",
     "get": "bkctl.commands.query.get",
     "list": "bkctl.commands.query.list",

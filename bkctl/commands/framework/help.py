@@ -16,6 +16,7 @@ _EVERYDAY = {
     "bench": "--store --rows --runs --codec --jobs --db",
     "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-lock --json",
+    "doctor": "--db --storage --raft-dir --wal-dir --master-key --work-dir --jobs --json",
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
     "export": "--storage --db --topology --to --format --filter --at --file-size --compression "

@@ -1,0 +1,1 @@
+"""The command that examines stores which do not start."""

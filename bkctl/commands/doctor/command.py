@@ -1,0 +1,179 @@
+"""`bkctl doctor`: examines stores, and prints the backup command that saves the most data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from msgspec.structs import replace
+
+from bkctl.codec.tso import parse_timestamp
+from bkctl.commands.backup.options import BackupOptions
+from bkctl.commands.doctor.command_line import (
+    backup_arguments,
+    backup_options,
+    export_arguments,
+    new_directory,
+)
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import (
+    Jobs,
+    Progress,
+    ProgressMode,
+    notify,
+    option,
+    required,
+)
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.region_map import StoreId
+from bkctl.commands.options.store import Dbs, More, SourceAccess
+from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.runtime.job_count import bounded_jobs
+from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.errors import UsageError
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.doctor.diagnosis import Diagnosis, Rescue
+    from bkctl.store.open_store import SourceOptions
+
+HELP = """\
+Run this first if a store or the cluster does not start, with all stores that you have. It changes
+nothing. For each store, it reports the identity, the last write, whether TiKV is running, and the
+corrupt or missing files. For the stores together, it reports the Regions with and without a Raft
+quorum, the lost and uncertain key ranges, and the affected TiDB tables.
+
+The output ends with the bkctl backup command that saves the most data, and the exit code to expect
+from it. bkctl finds that command by running the backup without storing its files, so this takes
+longer than a backup. See docs/rescue.md.
+
+\b
+Example:
+  bkctl doctor --db '/mnt/tikv*'
+  bkctl doctor --db /var/lib/tikv --storage s3://backups/rescued --json
+
+\b
+Exit codes: 0 no damage was found; 1 failure; 2 invalid option; 5 a store is
+damaged or cannot be opened, or the stores lack data or a Raft quorum;
+129/130/143 interrupted.
+"""
+_FOUND_DAMAGE = 5
+
+Destination = Annotated[
+    str | None,
+    option(
+        "--storage",
+        metavar="URL",
+        help=(
+            "Backup repository to name in the printed command. Nothing is written to it. Default: "
+            "a new directory, ./rescued."
+        ),
+    ),
+]
+
+
+def doctor(
+    ctx: typer.Context,
+    *,
+    db: Dbs = None,
+    more: More = None,
+    storage: Destination = None,
+    store_id: StoreId = None,
+    access: SourceAccess,
+    jobs: Jobs = None,
+    progress: Progress = ProgressMode.AUTO,
+    output: Output,
+) -> None:
+    """Run `bkctl doctor`: examine the stores, and print the findings and the command to run."""
+    from bkctl.backup.plan.damaged_store import SUFFIX
+    from bkctl.repository.backupmeta.names import default_backup_name
+    from bkctl.ui.reports.diagnoses import Commands, diagnosis_document, print_diagnosis
+
+    stores = access.openings(
+        required("--db", [*(db or ()), *(more or ())] or None), store_id=store_id
+    )
+    paths = [store.path for store in stores]
+    destination = _destination(ctx, storage, paths)
+    partial_name = default_backup_name(parse_timestamp("now"), "full") + SUFFIX
+
+    def options_of(rescue: Rescue) -> BackupOptions:
+        return backup_options(rescue, access, store_id, partial_name)
+
+    diagnosis = _examine(stores, options_of, bounded_jobs(jobs), progress)
+    commands = Commands()
+    if diagnosis.rescue is not None:
+        options, config = options_of(diagnosis.rescue), ctx.meta.get("bkctl.config")
+        settings = ["--config", str(config)] if _is_config_typed(ctx) else []
+        commands = Commands([*backup_arguments(options, destination), *settings])
+        if diagnosis.trial.names is not None:
+            to = new_directory("rescued-tables", paths)
+            commands = replace(commands, export=[*export_arguments(options, to), *settings])
+        if config is not None:
+            note = (
+                f"the command also uses the backup settings in {config}, which were not tried; "
+                "remove those that conflict with it, such as incremental"
+            )
+            diagnosis = replace(diagnosis, notes=(*diagnosis.notes, note))
+    if output.json:
+        print_json(diagnosis_document(diagnosis, commands))
+    else:
+        naming.use(diagnosis.trial.names)
+        print_diagnosis(Page.of_stdout(), diagnosis, commands)
+    if not diagnosis.is_well:
+        raise typer.Exit(_FOUND_DAMAGE)
+
+
+def _is_config_typed(ctx: typer.Context) -> bool:
+    """Return whether the command line names the configuration file.
+
+    The printed command must not name a file that was merely found, which is trusted less.
+    """
+    sources = (each.get_parameter_source("config") for each in (ctx, ctx.parent) if each)
+    return any(source is not None and source.name == "COMMANDLINE" for source in sources)
+
+
+def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) -> str | None:
+    """Return the printed command's --storage, or None if that would reveal a stored secret.
+
+    The backup then takes the URL from the same environment variable or configuration file.
+    """
+    if storage is None:
+        return new_directory("rescued", stores)
+    spec = parse_storage_option(storage)
+    has_secret = any(f"{name}={value}" not in spec.display for name, value in spec.options)
+    return None if has_secret and value_origin(ctx, "storage") else storage
+
+
+def _examine(
+    stores: list[SourceOptions],
+    options_of: Callable[[Rescue], BackupOptions],
+    jobs: int,
+    progress: ProgressMode,
+) -> Diagnosis:
+    """Check each store, and then try backups of the stores together."""
+    from bkctl.backup.dispatch.local_executor import backup_workers
+    from bkctl.doctor.diagnosis import diagnose
+    from bkctl.doctor.store_check import check_store
+    from bkctl.doctor.trial import Trial, run_trial
+    from bkctl.ui.progress.listeners import make_listener
+
+    def try_out(rescue: Rescue) -> Trial:
+        how = "with" if rescue.skips_damaged else "without"
+        notify(f"trying a backup {how} --skip-damaged; its files are discarded")
+        listener = make_listener(progress.value, says_why=False)
+        try:
+            request = options_of(rescue).request(None, jobs)
+        except UsageError as e:
+            return Trial(error=str(e))
+        return run_trial(request, listener, stop.is_asked)
+
+    with stop_on_signal() as stop:
+        checks = []
+        with backup_workers(0) as executor:
+            for store in stores:
+                notify(f"checking the files of {store.path}")
+                checks.append(check_store(store, executor, stop.is_asked))
+        return diagnose(checks, try_out)

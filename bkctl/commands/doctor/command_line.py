@@ -1,0 +1,114 @@
+"""Turn a rescue into the options of `bkctl backup`, and those options into a command line.
+
+The trial backup and the printed command are made from the same `BackupOptions`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterator, Sequence
+from enum import Enum
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.commands.backup.options import BackupOptions, Locks, Naming
+from bkctl.commands.options.raw_kv import RawOfVersion
+from bkctl.commands.options.repository import Repository
+from bkctl.commands.options.store import Recovery, SourceAccess
+
+if TYPE_CHECKING:
+    from bkctl.doctor.diagnosis import Rescue
+
+_LOCK_WAIT = "10m"
+
+
+def backup_options(
+    rescue: Rescue, access: SourceAccess, store_id: int | None, partial_name: str
+) -> BackupOptions:
+    """Return the backup options for `rescue`; `access` has those that the user specified."""
+    recovery = Recovery.STRICT if access.recovery is Recovery.REBUILD else access.recovery
+    return BackupOptions(
+        db=[str(store.options.path) for store in rescue.stores],
+        region_map="none" if rescue.ignores_regions else None,
+        repository=Repository(storage="noop://"),
+        naming=Naming(name=partial_name if rescue.is_named_partial else None),
+        allow_gaps=rescue.allows_gaps,
+        skip_damaged=rescue.skips_damaged,
+        locks=Locks(
+            resolve_locks=rescue.resolves_locks or None,
+            wait_locks=_LOCK_WAIT if rescue.waits_for_locks else None,
+        ),
+        access=replace(
+            access,
+            allow_minority=rescue.allows_minority,
+            recovery=Recovery.REBUILD if rescue.rebuilds else recovery,
+        ),
+        store_id=store_id,
+        raw=RawOfVersion(raw=rescue.is_raw),
+    )
+
+
+def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
+    """Return the arguments of `bkctl backup` for `options`, without those that are the default."""
+    resolves_anyway = replace(options, locks=Locks()).request(None, 1).resolve_locks
+    return [
+        "backup",
+        *_store_arguments(options),
+        *_option("storage", storage),
+        *_option("name", options.naming.name),
+        *_option("region_map", options.region_map),
+        *_option("raw", options.raw.raw),
+        *_rescue_arguments(options),
+        *_option("resolve_locks", options.locks.resolve_locks and not resolves_anyway),
+        *_option("wait_locks", options.locks.wait_locks),
+    ]
+
+
+def export_arguments(options: BackupOptions, to: str) -> list[str]:
+    """Return the arguments of a `bkctl export` that reads the stores as that backup does."""
+    stores, rescue = _store_arguments(options), _rescue_arguments(options)
+    return ["export", *stores, "--to", to, "--format", "sql", *rescue]
+
+
+def new_directory(name: str, stores: Sequence[Path]) -> str:
+    """Return a path that starts with `name` and does not exist yet.
+
+    It is in the current directory, or next to the store that contains the current directory.
+    """
+    folder, here = ".", Path.cwd()
+    for store in map(Path.resolve, stores):
+        data_dir = store.parent if store.name == "db" else store
+        if here.is_relative_to(data_dir):
+            folder = str(data_dir.parent)
+    names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+    paths = (os.path.join(folder, each) for each in names)
+    return next(path for path in paths if not os.path.lexists(path))
+
+
+def _store_arguments(options: BackupOptions) -> Iterator[str]:
+    yield from _option("db", options.db)
+    yield from _option("store_id", options.store_id)
+
+
+def _rescue_arguments(options: BackupOptions) -> Iterator[str]:
+    yield from _option("skip_damaged", options.skip_damaged)
+    defaults = SourceAccess()
+    for name in defaults.__struct_fields__:
+        if (value := getattr(options.access, name)) != getattr(defaults, name):
+            yield from _option(name, value)
+    yield from _option("allow_gaps", options.allow_gaps)
+
+
+def _option(field: str, value: object) -> Iterator[str]:
+    """Yield the arguments that set an option to `value`; none for None or False."""
+    name = f"--{field.replace('_', '-')}"
+    if value is True:
+        yield name
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _option(field, each)
+    elif value is not None and value is not False:
+        yield from (name, str(value.value if isinstance(value, Enum) else value))

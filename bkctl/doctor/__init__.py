@@ -1,0 +1,1 @@
+"""Examine TiKV stores, and find the backup options that save the most of their data."""

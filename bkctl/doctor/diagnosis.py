@@ -1,0 +1,190 @@
+"""Find the backup that saves the most data with the fewest options, by trying backups in turn.
+
+1. no rescue option; damage is repaired from other replicas, if there are any
+2. `--skip-damaged`, with `--recovery rebuild` if a store needs it
+3. the same with a `-partial` name, which also omits corrupt records and unresolvable locks
+4. the same with fewer stores, if the stores cannot be read together
+
+A step that the store checks rule out is skipped. Every trial accepts gaps and Regions without a
+quorum, and resolves locks. Those options are dropped afterwards if they had no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.doctor.store_check import StoreCheck
+from bkctl.doctor.trial import Trial
+
+
+class Rescue(Struct, frozen=True):
+    """The stores and the options of a backup.
+
+    - `is_named_partial`: whether the backup gets a name that ends in `-partial` in advance.
+    - `ignores_regions`: whether all keys are read as one range (`--region-map none`).
+    - `waits_for_locks`: whether locks of running transactions have to be waited for.
+    """
+
+    stores: tuple[StoreCheck, ...]
+    skips_damaged: bool = False
+    rebuilds: bool = False
+    is_named_partial: bool = False
+    is_raw: bool = False
+    ignores_regions: bool = False
+    allows_minority: bool = True
+    allows_gaps: bool = True
+    resolves_locks: bool = True
+    waits_for_locks: bool = False
+
+
+class Diagnosis(Struct, frozen=True):
+    """The findings for a set of stores.
+
+    - `rescue`: the backup that saves the most, or None if no backup saves anything.
+    - `trial`: the outcome of that backup, or of the failed one that explains `reason`.
+    - `reason`: why `rescue` is None.
+    - `notes`: further facts that the user should know before running the backup.
+    """
+
+    stores: tuple[StoreCheck, ...]
+    rescue: Rescue | None
+    trial: Trial
+    reason: str = ""
+    notes: tuple[str, ...] = ()
+
+    @property
+    def is_well(self) -> bool:
+        """Whether no store is damaged, and together they have all of the cluster's data."""
+        return (
+            self.rescue is not None
+            and not self.rescue.skips_damaged
+            and self.trial.is_complete
+            and all(store.state == "ok" for store in self.stores)
+        )
+
+
+def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -> Diagnosis:
+    """Select the best backup of the checked `stores`; `try_out` runs a trial backup."""
+    checked = tuple(stores)
+    readable = tuple(store for store in checked if not store.error)
+    if reason := _obstacle(checked, readable):
+        return Diagnosis(checked, None, Trial(), reason)
+    is_intact = all(store.state == "ok" for store in readable)
+    tried: list[tuple[Rescue, Trial]] = []
+    best: tuple[Rescue, Trial] | None = None
+    for rescue in _candidates(readable):
+        if rescue.is_named_partial and not any(
+            each.stores == rescue.stores and each.skips_damaged and trial.report is not None
+            for each, trial in tried
+        ):
+            continue  # The name makes no difference to a backup that does not start.
+        trial = try_out(rescue)
+        if trial.is_only_locked and any(store.is_running for store in rescue.stores):
+            rescue, trial = replace(rescue, waits_for_locks=True), replace(trial, error="")
+        tried.append((rescue, trial))
+        if best is None or trial.saves_more_than(best[1]):
+            best = rescue, trial
+        if not trial.error and (trial.is_complete or is_intact or rescue.skips_damaged):
+            break
+    assert best is not None
+    rescue, trial = best
+    if trial.error:
+        trial = next(trial for each, trial in tried if each.skips_damaged)
+        return Diagnosis(checked, None, trial, trial.error)
+    if trial.lost and trial.report is not None and not trial.report.total_kvs:
+        return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
+    notes = tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
+    return Diagnosis(checked, _without_idle_options(rescue, trial), trial, notes=notes)
+
+
+def _obstacle(checked: Sequence[StoreCheck], readable: Sequence[StoreCheck]) -> str:
+    """Return why no backup of the stores is worth trying, or ""."""
+    if not readable:
+        more = ", and no other store can be opened either" if len(checked) > 1 else ""
+        return checked[0].error + more
+    idents = [store.ident for store in readable if store.ident and store.ident.store_id]
+    if len(clusters := sorted({ident.cluster_id for ident in idents})) > 1:
+        return (
+            f"the stores belong to different clusters ({', '.join(map(str, clusters))}); run "
+            "bkctl doctor with the stores of one cluster"
+        )
+    ids = [ident.store_id for ident in idents]
+    if twice := next((each for each in ids if ids.count(each) > 1), 0):
+        return f"store {twice} is specified twice; run bkctl doctor with one copy of each store"
+    return ""
+
+
+def _candidates(readable: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
+    """Yield the backups to try, in the order that the module's docstring gives."""
+    is_raw = any(store.has_raw_pairs for store in readable) and not any(
+        store.has_transactions for store in readable
+    )
+
+    def plain(stores: tuple[StoreCheck, ...]) -> Rescue:
+        return Rescue(
+            stores,
+            is_raw=is_raw,
+            ignores_regions=len(stores) == 1 and not stores[0].has_regions,
+            resolves_locks=not is_raw,
+        )
+
+    unbuilt = tuple(store for store in readable if not store.needs_rebuild)
+    if len(unbuilt) > 1 or (unbuilt and unbuilt[0].state == "ok"):
+        yield plain(unbuilt)
+    by_promise = sorted(readable, key=lambda each: (each.state != "ok", -each.written_at))
+    groups = [
+        readable,
+        tuple(store for store in readable if store.has_regions),
+        unbuilt,
+        tuple(store for store in readable if store.state == "ok"),
+        *((store,) for store in by_promise),
+    ]
+    for stores in dict.fromkeys(filter(None, groups)):
+        rebuilds = any(store.needs_rebuild for store in stores)
+        rescue = replace(plain(stores), skips_damaged=True, rebuilds=rebuilds)
+        yield rescue
+        yield replace(rescue, is_named_partial=True)
+
+
+def _without_idle_options(rescue: Rescue, trial: Trial) -> Rescue:
+    has_locks = any(store.has_locks or store.is_running for store in rescue.stores) or bool(
+        trial.report and trial.report.decided_locks
+    )
+    return replace(
+        rescue,
+        allows_minority=bool(trial.minority),
+        allows_gaps=bool(trial.uncovered),
+        resolves_locks=rescue.resolves_locks and has_locks,
+    )
+
+
+def _notes(checked: Sequence[StoreCheck], rescue: Rescue, plain_error: str) -> Iterator[str]:
+    if plain_error:
+        yield f"a backup without --skip-damaged fails: {plain_error}"
+    for store in checked:
+        if store not in rescue.stores:
+            why = (
+                "it cannot be opened"
+                if store.error
+                else "it cannot be read together with the others"
+                if rescue.skips_damaged
+                else "it adds nothing to the other stores"
+            )
+            yield f"the command leaves out {store.options.path}, because {why}"
+    if rescue.waits_for_locks:
+        yield (
+            "transactions hold locks on the running TiKV. If they remain, the backup exits with "
+            "code 4; then add --pd with PD's address, so that the cluster resolves them"
+        )
+    if rescue.ignores_regions and not rescue.is_raw:
+        yield "the store has no Region metadata, so all of its keys are read"
+    if not rescue.is_raw and any(store.has_raw_pairs for store in rescue.stores):
+        yield "the stores may also have RawKV data; to save it, run the command again with --raw"
+    if any(store.is_encrypted for store in rescue.stores):
+        yield (
+            "the stores are encrypted at rest, but the backup is plaintext unless you add "
+            "--crypter.method and --crypter.key-file"
+        )

@@ -1,0 +1,150 @@
+"""Run a backup that discards its files, to learn exactly what the real backup would do."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.local_executor import LocalExecutor, range_workers
+from bkctl.backup.dispatch.lock_retry import LOCKED
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.pipeline import take_backup
+from bkctl.backup.plan.build_plan import may_have_schemas_in
+from bkctl.backup.plan.tidb_safe_point import _latest_pairs
+from bkctl.cluster.stores import Stores
+from bkctl.errors import BkctlError, CancelledError
+from bkctl.process.events import Listener
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
+from bkctl.sst.write.writer import Compression
+from bkctl.storage.url import StorageSpec
+from bkctl.store.open_store import SourceOptions
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.table_names import TableNames
+
+
+class Trial(Struct):
+    """The outcome of a trial backup.
+
+    - `report`: the backup's report, or None if it did not start.
+    - `error`: why it was not finalized, or "" if it was.
+    - `regions`: the number of Regions, or None if no replicas were selected.
+    - `minority`: the IDs of the Regions without a Raft quorum.
+    - `names`: TiDB's table names, or None if the stores have no readable schemas.
+    """
+
+    report: Report | None = None
+    error: str = ""
+    regions: int | None = None
+    minority: tuple[int, ...] = ()
+    names: TableNames | None = None
+
+    @property
+    def lost(self) -> tuple[UncoveredKeys, ...]:
+        """The key ranges that corruption has made unreadable."""
+        return () if self.report is None else self.report.lost
+
+    @property
+    def uncertain(self) -> tuple[UncoveredKeys, ...]:
+        """The key ranges that are saved, but may have missing, outdated or deleted rows."""
+        return () if self.report is None else getattr(self.report, "uncertain", ())
+
+    @property
+    def uncovered(self) -> tuple[UncoveredKeys, ...]:
+        """The key ranges of which none of the stores has a replica."""
+        return () if self.report is None else self.report.uncovered
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the backup was finalized with every acknowledged write."""
+        return not (self.error or self.lost or self.uncertain or self.uncovered or self.minority)
+
+    @property
+    def is_only_locked(self) -> bool:
+        """Whether the backup failed, and transaction locks were the only cause."""
+        return self.report is not None and {each.kind for each in self.report.errors} == {LOCKED}
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of `bkctl backup`, provided that it is finalized."""
+        if self.lost or self.uncertain:
+            return 8
+        return 7 if self.report is not None and self.report.minority else 0
+
+    def saves_more_than(self, other: Trial) -> bool:
+        """Return whether this backup is finalized, and has data that `other` may lack."""
+        if self.error or other.error:
+            return not self.error
+        own, others = (
+            KeySet.of(each.keys for each in (*trial.lost, *trial.uncovered))
+            for trial in (self, other)
+        )
+        return bool(others - own) or (not own - others and len(self.minority) < len(other.minority))
+
+
+def run_trial(
+    request: BackupRequest, listener: Listener, is_cancelled: Callable[[], bool]
+) -> Trial:
+    """Run `request` without storing anything; raise only CancelledError."""
+    trial = Trial()
+    request = replace(request, storage=StorageSpec("noop"), compression=Compression("lz4"))
+    try:
+        with range_workers(request.jobs) as pool:
+            executor = _ObservingExecutor(pool, request.jobs)
+            executor.trial = trial
+            report = trial.report = take_backup(request, listener, is_cancelled, executor)
+    except CancelledError:
+        raise
+    except BkctlError as e:
+        trial.error = str(e)
+        return trial
+    if report.status == "cancelled":
+        raise CancelledError(0)
+    trial.minority = tuple(sorted({*trial.minority, *report.minority}))
+    if report.errors:
+        trial.error = report.errors[0].message
+    return trial
+
+
+class _ObservingExecutor(LocalExecutor):
+    """Notes the Regions and table names of the stores that a backup opens anyway."""
+
+    trial: Trial
+
+    def open_stores(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool],
+        *,
+        chooses: bool,
+        allow_minority: bool,
+    ) -> Stores:
+        with contextlib.ExitStack() as on_error:
+            stores = on_error.enter_context(
+                super().open_stores(
+                    options, is_cancelled, chooses=chooses, allow_minority=allow_minority
+                )
+            )
+            if (regions := stores.regions) is not None:
+                self.trial.regions = len(regions.region_map.regions)
+                self.trial.minority = regions.minority
+            self.trial.names = _table_names(stores)
+            on_error.pop_all()
+        return stores
+
+
+def _table_names(stores: Stores) -> TableNames | None:
+    if not may_have_schemas_in(stores):
+        return None
+    try:
+        schemas = SchemaReader(partial(_latest_pairs, stores.sources))
+        names = TableNames.of(schemas.all_tables(keep_unreadable=True))
+    except CancelledError:
+        raise
+    except BkctlError:
+        return None  # The backup reports the corruption, and tables are then shown by ID.
+    return names if names.tables else None

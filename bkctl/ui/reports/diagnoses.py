@@ -1,0 +1,211 @@
+"""Present the findings of `bkctl doctor` as text or as a JSON document."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.codec.tso import compose, format_ts
+from bkctl.doctor.affected_tables import affected_tables, affects_schemas
+from bkctl.store.datadir.store_ident import API_NAMES
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count, format_names, format_size
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
+
+if TYPE_CHECKING:
+    from bkctl.doctor.diagnosis import Diagnosis
+    from bkctl.doctor.store_check import StoreCheck
+    from bkctl.doctor.trial import Trial
+    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.ui.terminal.output import Page
+
+_MOST_LINES, _MOST_NAMES, _KEY_WIDTH = 10, 20, 60
+_OUTCOMES = {
+    0: "the backup is complete",
+    7: "Regions without a quorum may lack recent writes",
+    8: "the backup is partial",
+}
+_HEADINGS = {
+    "lost": "Lost (cannot be read)",
+    "uncertain": "Uncertain (saved, but rows may be missing, outdated or already deleted)",
+    "uncovered": "Not on these stores",
+}
+
+
+class Commands(Struct, frozen=True):
+    """The arguments, after `bkctl`, of the commands to recommend; None if there is none."""
+
+    backup: Sequence[str] | None = None
+    export: Sequence[str] | None = None
+
+
+def shell_command(arguments: Sequence[str]) -> str:
+    """Return a bkctl command line that a shell splits into `arguments`."""
+    return " ".join(["bkctl", *map(_quoted, arguments)])
+
+
+def _quoted(argument: str) -> str:
+    if argument.isprintable():
+        return shlex.quote(argument)
+    # Output escapes such characters, so they must be in a form that the shell converts back.
+    escaped = (
+        chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\{byte:03o}"
+        for byte in os.fsencode(argument)
+    )
+    return f"$'{''.join(escaped)}'"
+
+
+def _ranges(trial: Trial) -> dict[str, tuple[UncoveredKeys, ...]]:
+    return {"lost": trial.lost, "uncertain": trial.uncertain, "uncovered": trial.uncovered}
+
+
+def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, object]:
+    """Return the JSON document that `bkctl doctor --json` prints."""
+    trial, backup, export = diagnosis.trial, commands.backup, commands.export
+    status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
+    regions = None
+    if trial.regions is not None:
+        regions = {
+            "total": trial.regions,
+            "with_quorum": trial.regions - len(trial.minority),
+            "without_quorum": trial.minority,
+        }
+    return {
+        "status": status,
+        "stores": [_store_document(store, diagnosis) for store in diagnosis.stores],
+        "regions": regions,
+        **{kind: list(map(_range_document, ranges)) for kind, ranges in _ranges(trial).items()},
+        "affected": {
+            kind: {
+                "tables": affected_tables(ranges, trial.names),
+                "schemas": trial.names is not None and affects_schemas(ranges),
+            }
+            for kind, ranges in _ranges(trial).items()
+        },
+        "total_kvs": trial.report.total_kvs if backup and trial.report else 0,
+        "notes": diagnosis.notes,
+        "reason": diagnosis.reason or None,
+        "command": backup and shell_command(backup),
+        "arguments": backup,
+        "expected_exit_code": backup and trial.exit_code,
+        "export_command": export and shell_command(export),
+        "export_arguments": export,
+    }
+
+
+def _store_document(store: StoreCheck, diagnosis: Diagnosis) -> dict[str, object]:
+    ident = store.ident
+    return {
+        "path": str(store.options.path),
+        "state": store.state,
+        "store_id": (ident.store_id or None) if ident else None,
+        "cluster_id": (ident.cluster_id or None) if ident else None,
+        "api_version": API_NAMES[ident.api_version] if ident else None,
+        "last_write": _last_write(store),
+        "running": store.is_running,
+        "replicas": store.replicas,
+        "error": store.error or None,
+        "damage": store.damage,
+        "repairs": store.repairs,
+        "needs_rebuild": store.needs_rebuild,
+        "used": diagnosis.rescue is not None and store in diagnosis.rescue.stores,
+    }
+
+
+def _range_document(keys: UncoveredKeys) -> dict[str, object]:
+    return {
+        "start_key": keys.keys.start_key.hex().upper(),
+        "end_key": keys.keys.end_key.hex().upper(),
+        "region_id": keys.region_id,
+        "reason": keys.reason,
+    }
+
+
+def _last_write(store: StoreCheck) -> str | None:
+    return format_ts(compose(int(store.written_at) * 1000)) if store.written_at > 0 else None
+
+
+def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> None:
+    """Print the findings for each store and for the cluster, and then the command to run."""
+    trial = diagnosis.trial
+    for store in diagnosis.stores:
+        _print_store(page, store)
+    page.line("")
+    if trial.regions is not None:
+        line = f"Regions: {trial.regions - len(trial.minority):,} with a quorum, "
+        line += f"{len(trial.minority):,} without"
+        ids = format_names(list(map(str, trial.minority)), _MOST_LINES)
+        page.line(f"{line} ({ids})" if trial.minority else line)
+    for kind, ranges in _ranges(trial).items():
+        if ranges:
+            _print_ranges(page, _HEADINGS[kind], ranges, trial)
+    for note in diagnosis.notes:
+        page.line(f"Note: {note}.")
+    if commands.backup is None:
+        page.line(f"Nothing can be saved with these stores and options: {diagnosis.reason}")
+        return
+    if diagnosis.is_well:
+        page.line("No damage was found.")
+    elif trial.is_complete:
+        page.line("No data is lost.")
+    if commands.export is not None:
+        page.line("")
+        page.line("To get the tables as SQL files instead of a backup, run:")
+        page.line(f"  {shell_command(commands.export)}")
+    assert trial.report is not None
+    amount = (
+        f"{format_count(trial.report.total_kvs, 'key')} ({format_size(trial.report.total_bytes)})"
+    )
+    outcome = _OUTCOMES[trial.exit_code]
+    if trial.uncovered and not trial.exit_code:
+        outcome = "the backup has only the keys on these stores"
+    at_least = "at least " if trial.report.errors else ""
+    page.line("")
+    page.line(
+        f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."
+    )
+    page.line(f"  {page.bold(shell_command(commands.backup))}")
+
+
+def _print_store(page: Page, store: StoreCheck) -> None:
+    page.line(f"{page.bold(str(store.options.path))}: {store.state}")
+    if (ident := store.ident) is not None:
+        who = f"store {ident.store_id} of cluster {ident.cluster_id}"
+        page.line(
+            f"  identity    {who if ident.store_id else 'unknown'}, "
+            f"API {API_NAMES[ident.api_version]}, {format_count(store.replicas, 'replica')}"
+        )
+    running = "TiKV is running" if store.is_running else "TiKV is not running"
+    page.line(f"  last write  {_last_write(store) or 'unknown'}; {running}")
+    for label, messages in (
+        ("error", (store.error,) if store.error else ()),
+        ("damage", store.damage),
+        ("repairable", store.repairs),
+    ):
+        for message in messages[:_MOST_LINES]:
+            page.line(f"  {label:<10}  {message}")
+        _print_rest(page, len(messages))
+
+
+def _print_ranges(page: Page, heading: str, ranges: Sequence[UncoveredKeys], trial: Trial) -> None:
+    page.line(f"{heading}: {format_count(len(ranges), 'key range')}")
+    for each in ranges[:_MOST_LINES]:
+        start = shorten_middle(describe_key(each.keys.start_key, "the first key"), _KEY_WIDTH)
+        end = shorten_middle(describe_key(each.keys.end_key, "the last key"), _KEY_WIDTH)
+        page.line(f"  from {start} to {end}")
+    _print_rest(page, len(ranges))
+    if tables := affected_tables(ranges, trial.names):
+        page.line(f"  tables: {format_names(redaction.names(tables), _MOST_NAMES)}")
+    if trial.names is not None and affects_schemas(ranges):
+        page.line(
+            "  TiDB's table definitions are affected, so the list of tables may be incomplete"
+        )
+
+
+def _print_rest(page: Page, count: int) -> None:
+    if count > _MOST_LINES:
+        page.line(f"  and {count - _MOST_LINES:,} more, which --json lists")
