@@ -1,12 +1,12 @@
 """Find the backup that saves the most data with the fewest options, by trying backups in turn.
 
-1. no rescue option; damage is repaired from other replicas, if there are any
-2. `--skip-damaged`, with `--recovery rebuild` if a store needs it
-3. the same with a `-partial` name, which also omits corrupt records and unresolvable locks
-4. the same with fewer stores, if the stores cannot be read together
+    1. no rescue option; damage is repaired from other replicas, if there are any
+    2. `--skip-damaged`, with `--recovery rebuild` if a store needs it
+    3. the same with fewer stores, if the stores cannot be read together
 
-A step that the store checks rule out is skipped. Every trial accepts gaps and Regions without a
-quorum, and resolves locks. Those options are dropped afterwards if they had no effect.
+A step that the store checks rule out is skipped. Every trial accepts gaps and resolves locks, and
+those options are dropped afterwards if they had no effect. `--allow-minority` changes which Raft
+entries are applied, so a trial has it only if it is needed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from bkctl.doctor.trial import Trial
 class Rescue(Struct, frozen=True):
     """The stores and the options of a backup.
 
-    - `is_named_partial`: whether the backup gets a name that ends in `-partial` in advance.
     - `ignores_regions`: whether all keys are read as one range (`--region-map none`).
     - `waits_for_locks`: whether locks of running transactions have to be waited for.
     """
@@ -31,10 +30,9 @@ class Rescue(Struct, frozen=True):
     stores: tuple[StoreCheck, ...]
     skips_damaged: bool = False
     rebuilds: bool = False
-    is_named_partial: bool = False
     is_raw: bool = False
     ignores_regions: bool = False
-    allows_minority: bool = True
+    allows_minority: bool = False
     allows_gaps: bool = True
     resolves_locks: bool = True
     waits_for_locks: bool = False
@@ -72,32 +70,40 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
     readable = tuple(store for store in checked if not store.error)
     if reason := _obstacle(checked, readable):
         return Diagnosis(checked, None, Trial(), reason)
-    is_intact = all(store.state == "ok" for store in readable)
+    is_intact = all(store.state == "ok" for store in checked)
     tried: list[tuple[Rescue, Trial]] = []
-    best: tuple[Rescue, Trial] | None = None
-    for rescue in _candidates(readable):
-        if rescue.is_named_partial and not any(
-            each.stores == rescue.stores and each.skips_damaged and trial.report is not None
-            for each, trial in tried
-        ):
-            continue  # The name makes no difference to a backup that does not start.
-        trial = try_out(rescue)
-        if trial.is_only_locked and any(store.is_running for store in rescue.stores):
-            rescue, trial = replace(rescue, waits_for_locks=True), replace(trial, error="")
+    for candidate in _candidates(checked):
+        rescue, trial = _try(candidate, try_out)
         tried.append((rescue, trial))
-        if best is None or trial.saves_more_than(best[1]):
-            best = rescue, trial
+        # If damage has cost a quorum, only --skip-damaged reports the keys that are in doubt.
         if not trial.error and (trial.is_complete or is_intact or rescue.skips_damaged):
             break
-    assert best is not None
-    rescue, trial = best
-    if trial.error:
-        trial = next(trial for each, trial in tried if each.skips_damaged)
+    finalized = [(rescue, trial) for rescue, trial in tried if not trial.error]
+    if not finalized:
+        trial = next(trial for rescue, trial in tried if rescue.skips_damaged)
         return Diagnosis(checked, None, trial, trial.error)
+    rescue, trial = finalized[-1]
+    if _missing(finalized[0][1]) == _missing(trial):
+        rescue, trial = finalized[0]
     if trial.lost and trial.report is not None and not trial.report.total_kvs:
         return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
     notes = tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
     return Diagnosis(checked, _without_idle_options(rescue, trial), trial, notes=notes)
+
+
+def _try(rescue: Rescue, try_out: Callable[[Rescue], Trial]) -> tuple[Rescue, Trial]:
+    """Try a backup, and add the options that a missing quorum or a running TiKV requires."""
+    trial = try_out(rescue)
+    if trial.needs_minority and not rescue.allows_minority:
+        rescue = replace(rescue, allows_minority=True)
+        trial = try_out(rescue)
+    if trial.is_only_locked and any(store.is_running for store in rescue.stores):
+        return replace(rescue, waits_for_locks=True), replace(trial, error="")
+    return rescue, trial
+
+
+def _missing(trial: Trial) -> object:
+    return trial.lost, trial.uncertain, trial.uncovered, trial.minority
 
 
 def _obstacle(checked: Sequence[StoreCheck], readable: Sequence[StoreCheck]) -> str:
@@ -117,8 +123,9 @@ def _obstacle(checked: Sequence[StoreCheck], readable: Sequence[StoreCheck]) -> 
     return ""
 
 
-def _candidates(readable: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
+def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
     """Yield the backups to try, in the order that the module's docstring gives."""
+    readable = tuple(store for store in checked if not store.error)
     is_raw = any(store.has_raw_pairs for store in readable) and not any(
         store.has_transactions for store in readable
     )
@@ -128,6 +135,7 @@ def _candidates(readable: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
             stores,
             is_raw=is_raw,
             ignores_regions=len(stores) == 1 and not stores[0].has_regions,
+            allows_minority=len(stores) == 1 and stores[0].has_peers,
             resolves_locks=not is_raw,
         )
 
@@ -136,6 +144,7 @@ def _candidates(readable: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
         yield plain(unbuilt)
     by_promise = sorted(readable, key=lambda each: (each.state != "ok", -each.written_at))
     groups = [
+        checked,
         readable,
         tuple(store for store in readable if store.has_regions),
         unbuilt,
@@ -144,18 +153,16 @@ def _candidates(readable: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
     ]
     for stores in dict.fromkeys(filter(None, groups)):
         rebuilds = any(store.needs_rebuild for store in stores)
-        rescue = replace(plain(stores), skips_damaged=True, rebuilds=rebuilds)
-        yield rescue
-        yield replace(rescue, is_named_partial=True)
+        yield replace(plain(stores), skips_damaged=True, rebuilds=rebuilds)
 
 
 def _without_idle_options(rescue: Rescue, trial: Trial) -> Rescue:
+    # Raft entries that are applied only with the other stores can add locks.
     has_locks = any(store.has_locks or store.is_running for store in rescue.stores) or bool(
-        trial.report and trial.report.decided_locks
+        trial.report and (trial.report.decided_locks or (trial.lost and len(rescue.stores) > 1))
     )
     return replace(
         rescue,
-        allows_minority=bool(trial.minority),
         allows_gaps=bool(trial.uncovered),
         resolves_locks=rescue.resolves_locks and has_locks,
     )

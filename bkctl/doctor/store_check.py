@@ -7,8 +7,11 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.codec.memcomparable import encode
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.plan.assess import open_salvaged
+from bkctl.backup.plan.assignment import assign
+from bkctl.cluster.salvaged_stores import SalvagedStores
+from bkctl.codec.tso import parse_timestamp
 from bkctl.errors import BkctlError, CancelledError, CorruptionError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.store.datadir.last_write import last_write
@@ -16,7 +19,7 @@ from bkctl.store.datadir.layout import is_in_use
 from bkctl.store.datadir.store_ident import API_V2, StoreIdent
 from bkctl.store.open_store import Source, SourceOptions
 
-_RAW_V2 = DATA_PREFIX + encode(b"r")[:1], DATA_PREFIX + encode(b"s")[:1]
+_RAW_V2 = DATA_PREFIX + b"r", DATA_PREFIX + b"s"
 
 
 class StoreCheck(Struct, frozen=True):
@@ -29,6 +32,7 @@ class StoreCheck(Struct, frozen=True):
     - `damage`: a message for each corrupt or missing file that costs this store some data.
     - `repairs`: a message for each such file that costs it nothing.
     - `replicas`: the number of Region replicas that have data.
+    - `has_peers`: whether any of them has voters on other stores.
     - `has_regions`: whether the store has Region metadata.
     - `has_transactions`, `has_raw_pairs`: the kinds of data in the store.
     """
@@ -43,6 +47,7 @@ class StoreCheck(Struct, frozen=True):
     repairs: tuple[str, ...] = ()
     replicas: int = 0
     is_encrypted: bool = False
+    has_peers: bool = False
     has_regions: bool = False
     has_transactions: bool = False
     has_raw_pairs: bool = False
@@ -56,52 +61,46 @@ class StoreCheck(Struct, frozen=True):
         return "damaged" if self.damage or self.repairs or self.needs_rebuild else "ok"
 
 
-def check_store(
-    options: SourceOptions, executor: Executor, is_cancelled: Callable[[], bool]
-) -> StoreCheck:
+def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> StoreCheck:
     """Check every file of a store; a store that cannot be opened is a finding, not an error.
 
     The store is opened a second time only to learn whether rebuilding its MANIFEST helps.
     """
     seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
-    errors: list[str] = []
+    error = ""
     for rebuilds in (False, True):
-        opening = replace(options, salvages=True, rebuilds=rebuilds)
         try:
-            with executor.open_stores(
-                [opening], is_cancelled, chooses=True, allow_minority=True
-            ) as stores:
-                source, statuses = stores.first, stores.replica_statuses
-                assert isinstance(source, Source)
-                troubles = [each.trouble for each in statuses if each.trouble]
-                found = _inspect(seen, source, troubles)
+            with open_salvaged([replace(options, rebuilds=rebuilds)], is_cancelled) as stores:
+                return _inspect(replace(seen, needs_rebuild=rebuilds), stores, is_cancelled)
         except CancelledError:
             raise
         except BkctlError as e:
-            errors.append(str(e))
-            continue
-        replicas = sum(each.has_data for each in statuses)
-        return replace(found, needs_rebuild=rebuilds, replicas=replicas)
-    return replace(seen, error=errors[-1])
+            error = str(e)
+    return replace(seen, error=error)
 
 
-def _inspect(seen: StoreCheck, source: Source, troubles: list[str]) -> StoreCheck:
-    damage = (
-        *(each.why for each in source.lost),
-        *(each.why for each in source.damage.uncertain),
-        *troubles,
-    )
+def _inspect(
+    seen: StoreCheck, stores: SalvagedStores, is_cancelled: Callable[[], bool]
+) -> StoreCheck:
+    source = stores.own[0]
     has_transactions = any(_data_bounds(source, "write"))
+    has_raw_pairs = _has_raw_pairs(source, has_transactions)
+    scope = Scope(parse_timestamp("now"), is_raw=has_raw_pairs and not has_transactions)
+    found = assign(stores, scope.of_version(source.ident.api_version), is_cancelled).stores[0]
+    damage = (*found.faults, *(each.reason for each in (*found.lost, *found.uncertain)))
+    replicas = [each for each in source.replica_statuses if each.has_data]
     return replace(
         seen,
         is_running=source.is_live,
         ident=source.ident,
         damage=tuple(dict.fromkeys(damage)),
-        repairs=tuple(dict.fromkeys(source.damage.repairs)),
+        repairs=tuple(dict.fromkeys(found.repairs)),
+        replicas=len(replicas),
         is_encrypted=source.is_encrypted,
+        has_peers=any(set(each.voters) - {source.ident.store_id} for each in replicas),
         has_regions=source.has_region_records(),
         has_transactions=has_transactions,
-        has_raw_pairs=_has_raw_pairs(source, has_transactions),
+        has_raw_pairs=has_raw_pairs,
         has_locks=_has_locks(source),
     )
 

@@ -19,7 +19,7 @@ from bkctl.cluster.stores import Stores
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
@@ -51,7 +51,7 @@ class Trial(Struct):
     @property
     def uncertain(self) -> tuple[UncoveredKeys, ...]:
         """The key ranges that are saved, but may have missing, outdated or deleted rows."""
-        return () if self.report is None else getattr(self.report, "uncertain", ())
+        return () if self.report is None else self.report.uncertain
 
     @property
     def uncovered(self) -> tuple[UncoveredKeys, ...]:
@@ -75,15 +75,10 @@ class Trial(Struct):
             return 8
         return 7 if self.report is not None and self.report.minority else 0
 
-    def saves_more_than(self, other: Trial) -> bool:
-        """Return whether this backup is finalized, and has data that `other` may lack."""
-        if self.error or other.error:
-            return not self.error
-        own, others = (
-            KeySet.of(each.keys for each in (*trial.lost, *trial.uncovered))
-            for trial in (self, other)
-        )
-        return bool(others - own) or (not own - others and len(self.minority) < len(other.minority))
+    @property
+    def needs_minority(self) -> bool:
+        """Whether the backup failed, and has Regions that only --allow-minority includes."""
+        return bool(self.error and self.minority)
 
 
 def run_trial(

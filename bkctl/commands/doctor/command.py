@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.doctor.command_line import (
     backup_arguments,
@@ -88,19 +87,16 @@ def doctor(
     output: Output,
 ) -> None:
     """Run `bkctl doctor`: examine the stores, and print the findings and the command to run."""
-    from bkctl.backup.plan.damaged_store import SUFFIX
-    from bkctl.repository.backupmeta.names import default_backup_name
     from bkctl.ui.reports.diagnoses import Commands, diagnosis_document, print_diagnosis
 
     stores = access.openings(
-        required("--db", [*(db or ()), *(more or ())] or None), store_id=store_id
+        required("--db", [*(db or ()), *(more or ())] or None), salvages=True, store_id=store_id
     )
     paths = [store.path for store in stores]
     destination = _destination(ctx, storage, paths)
-    partial_name = default_backup_name(parse_timestamp("now"), "full") + SUFFIX
 
     def options_of(rescue: Rescue) -> BackupOptions:
-        return backup_options(rescue, access, store_id, partial_name)
+        return backup_options(rescue, access, store_id)
 
     diagnosis = _examine(stores, options_of, bounded_jobs(jobs), progress)
     commands = Commands()
@@ -154,7 +150,6 @@ def _examine(
     progress: ProgressMode,
 ) -> Diagnosis:
     """Check each store, and then try backups of the stores together."""
-    from bkctl.backup.dispatch.local_executor import backup_workers
     from bkctl.doctor.diagnosis import diagnose
     from bkctl.doctor.store_check import check_store
     from bkctl.doctor.trial import Trial, run_trial
@@ -172,8 +167,7 @@ def _examine(
 
     with stop_on_signal() as stop:
         checks = []
-        with backup_workers(0) as executor:
-            for store in stores:
-                notify(f"checking the files of {store.path}")
-                checks.append(check_store(store, executor, stop.is_asked))
+        for store in stores:
+            notify(f"checking the files of {store.path}")
+            checks.append(check_store(store, stop.is_asked))
         return diagnose(checks, try_out)

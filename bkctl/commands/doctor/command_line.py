@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.commands.backup.options import BackupOptions, Locks, Naming
+from bkctl.commands.backup.options import BackupOptions, Locks
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
@@ -25,16 +25,14 @@ if TYPE_CHECKING:
 _LOCK_WAIT = "10m"
 
 
-def backup_options(
-    rescue: Rescue, access: SourceAccess, store_id: int | None, partial_name: str
-) -> BackupOptions:
+def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -> BackupOptions:
     """Return the backup options for `rescue`; `access` has those that the user specified."""
     recovery = Recovery.STRICT if access.recovery is Recovery.REBUILD else access.recovery
+    stores = [store.options for store in rescue.stores]
     return BackupOptions(
-        db=[str(store.options.path) for store in rescue.stores],
+        db=[str(each.path) for each in stores],
         region_map="none" if rescue.ignores_regions else None,
         repository=Repository(storage="noop://"),
-        naming=Naming(name=partial_name if rescue.is_named_partial else None),
         allow_gaps=rescue.allows_gaps,
         skip_damaged=rescue.skips_damaged,
         locks=Locks(
@@ -44,11 +42,21 @@ def backup_options(
         access=replace(
             access,
             allow_minority=rescue.allows_minority,
+            raft_dir=_log_dirs([(each.path, each.raft_dir) for each in stores]),
+            wal_dir=_log_dirs([(each.path, each.wal_dir) for each in stores]),
             recovery=Recovery.REBUILD if rescue.rebuilds else recovery,
         ),
         store_id=store_id,
         raw=RawOfVersion(raw=rescue.is_raw),
     )
+
+
+def _log_dirs(by_store: Sequence[tuple[Path, Path | None]]) -> list[Path] | None:
+    """Return the values of --raft-dir or --wal-dir that give each store its own directory."""
+    given = [(store, folder) for store, folder in by_store if folder is not None]
+    if len(given) == len(by_store):
+        return [folder for _, folder in given]
+    return [Path(f"{store}={folder}") for store, folder in given] or None
 
 
 def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
@@ -58,7 +66,6 @@ def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
         "backup",
         *_store_arguments(options),
         *_option("storage", storage),
-        *_option("name", options.naming.name),
         *_option("region_map", options.region_map),
         *_option("raw", options.raw.raw),
         *_rescue_arguments(options),
