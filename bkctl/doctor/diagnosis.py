@@ -4,9 +4,9 @@
     2. `--skip-damaged`, with `--recovery rebuild` if a store needs it
     3. the same with fewer stores, if the stores cannot be read together
 
-A step that the store checks rule out is skipped. Every trial accepts gaps and resolves locks, and
-those options are dropped afterwards if they had no effect. `--allow-minority` changes which Raft
-entries are applied, so a trial has it only if it is needed.
+A step that the store checks rule out is skipped. Every trial accepts gaps, and that option is
+dropped afterwards if there were none. `--allow-minority` changes which Raft entries are applied, so
+a trial has it only if it is needed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ class Rescue(Struct, frozen=True):
     ignores_regions: bool = False
     allows_minority: bool = False
     allows_gaps: bool = True
-    resolves_locks: bool = True
     waits_for_locks: bool = False
 
 
@@ -88,7 +87,9 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
     if trial.lost and trial.report is not None and not trial.report.total_kvs:
         return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
     notes = tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
-    return Diagnosis(checked, _without_idle_options(rescue, trial), trial, notes=notes)
+    return Diagnosis(
+        checked, replace(rescue, allows_gaps=bool(trial.uncovered)), trial, notes=notes
+    )
 
 
 def _try(rescue: Rescue, try_out: Callable[[Rescue], Trial]) -> tuple[Rescue, Trial]:
@@ -134,9 +135,9 @@ def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
         return Rescue(
             stores,
             is_raw=is_raw,
-            ignores_regions=len(stores) == 1 and not stores[0].has_regions,
+            ignores_regions=len(stores) == 1
+            and not (stores[0].has_regions or stores[0].needs_rebuild),
             allows_minority=len(stores) == 1 and stores[0].has_peers,
-            resolves_locks=not is_raw,
         )
 
     unbuilt = tuple(store for store in readable if not store.needs_rebuild)
@@ -146,7 +147,6 @@ def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
     groups = [
         checked,
         readable,
-        tuple(store for store in readable if store.has_regions),
         unbuilt,
         tuple(store for store in readable if store.state == "ok"),
         *((store,) for store in by_promise),
@@ -154,18 +154,6 @@ def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
     for stores in dict.fromkeys(filter(None, groups)):
         rebuilds = any(store.needs_rebuild for store in stores)
         yield replace(plain(stores), skips_damaged=True, rebuilds=rebuilds)
-
-
-def _without_idle_options(rescue: Rescue, trial: Trial) -> Rescue:
-    # Raft entries that are applied only with the other stores can add locks.
-    has_locks = any(store.has_locks or store.is_running for store in rescue.stores) or bool(
-        trial.report and (trial.report.decided_locks or (trial.lost and len(rescue.stores) > 1))
-    )
-    return replace(
-        rescue,
-        allows_gaps=bool(trial.uncovered),
-        resolves_locks=rescue.resolves_locks and has_locks,
-    )
 
 
 def _notes(checked: Sequence[StoreCheck], rescue: Rescue, plain_error: str) -> Iterator[str]:

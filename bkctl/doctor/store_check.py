@@ -51,7 +51,6 @@ class StoreCheck(Struct, frozen=True):
     has_regions: bool = False
     has_transactions: bool = False
     has_raw_pairs: bool = False
-    has_locks: bool = False
 
     @property
     def state(self) -> str:
@@ -101,7 +100,6 @@ def _inspect(
         has_regions=source.has_region_records(),
         has_transactions=has_transactions,
         has_raw_pairs=has_raw_pairs,
-        has_locks=_has_locks(source),
     )
 
 
@@ -133,12 +131,3 @@ def _is_versioned(data_key: bytes) -> bool:
     except CorruptionError:
         return False
     return True
-
-
-def _has_locks(source: Source) -> bool:
-    if "lock" not in source.families:
-        return False
-    try:
-        return any(True for _ in source.records("lock", DATA_PREFIX, DATA_END))
-    except CorruptionError:
-        return True  # There is a lock, but it is too large or too corrupt to be returned.

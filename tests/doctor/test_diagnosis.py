@@ -45,7 +45,7 @@ def test_intact_stores_need_one_trial_and_no_option() -> None:
     stores = [store(1), store(2)]
     diagnosis, _ = run(stores, finalized())
     assert diagnosis.is_well
-    assert diagnosis.rescue == Rescue(tuple(stores), allows_gaps=False, resolves_locks=False)
+    assert diagnosis.rescue == Rescue(tuple(stores), allows_gaps=False)
 
 
 def test_a_single_damaged_store_is_not_tried_without_skip_damaged() -> None:

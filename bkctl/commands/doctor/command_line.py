@@ -29,6 +29,7 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
     """Return the backup options for `rescue`; `access` has those that the user specified."""
     recovery = Recovery.STRICT if access.recovery is Recovery.REBUILD else access.recovery
     stores = [store.options for store in rescue.stores]
+    is_running = any(store.is_running for store in rescue.stores)  # Otherwise, it is the default.
     return BackupOptions(
         db=[str(each.path) for each in stores],
         region_map="none" if rescue.ignores_regions else None,
@@ -36,7 +37,7 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
         allow_gaps=rescue.allows_gaps,
         skip_damaged=rescue.skips_damaged,
         locks=Locks(
-            resolve_locks=rescue.resolves_locks or None,
+            resolve_locks=True if is_running and not rescue.is_raw else None,
             wait_locks=_LOCK_WAIT if rescue.waits_for_locks else None,
         ),
         access=replace(
@@ -60,8 +61,7 @@ def _log_dirs(by_store: Sequence[tuple[Path, Path | None]]) -> list[Path] | None
 
 
 def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
-    """Return the arguments of `bkctl backup` for `options`, without those that are the default."""
-    resolves_anyway = replace(options, locks=Locks()).request(None, 1).resolve_locks
+    """Return the arguments of `bkctl backup` for `options`."""
     return [
         "backup",
         *_store_arguments(options),
@@ -69,7 +69,7 @@ def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
         *_option("region_map", options.region_map),
         *_option("raw", options.raw.raw),
         *_rescue_arguments(options),
-        *_option("resolve_locks", options.locks.resolve_locks and not resolves_anyway),
+        *_option("resolve_locks", options.locks.resolve_locks),
         *_option("wait_locks", options.locks.wait_locks),
     ]
 

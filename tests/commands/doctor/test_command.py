@@ -28,7 +28,7 @@ def _in_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def replicas(*numbers: int) -> list[Path]:
     """Create stores of a cluster of three, with one Region."""
-    log = Log([[write(key, 1, b"value")] for key in KEYS], len(KEYS))
+    log = Log([write(key, 1, b"value") for key in KEYS], len(KEYS))
     return [made(Path(f"tikv {number}").resolve(), log, number=number) for number in numbers]
 
 
