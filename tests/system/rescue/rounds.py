@@ -1,0 +1,153 @@
+"""Play one round: damage a copy of the stores, follow the doctor's advice, and judge the result."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import zlib
+from pathlib import Path
+from random import Random
+
+from msgspec import Struct, field
+
+from tests.system.rescue.damage import Damage, choose, inflict
+from tests.system.rescue.forks import Outcome, run_bkctl, run_captured
+from tests.system.rescue.judge import judge
+from tests.system.rescue.truth import Truth, store_arguments
+
+_FINALIZED = (0, 7, 8)
+"""The exit codes of a backup that was finalized: whole, without a quorum, or partial."""
+
+_DICTIONARIES = {"file-dict", "key-dict"}
+"""Without these, an encrypted store cannot be decrypted, so the doctor may have no command."""
+
+_LDB_SETS = {"one"}
+"""RocksDB's ldb knows neither encryption nor Titan, and repairs one store, not a cluster."""
+
+
+class Round(Struct):
+    """One line of the campaign's log. See `judge.Verdict` for `saved`, `certain` and `stale`."""
+
+    seed: int
+    set: str
+    damages: list[Damage] = field(default_factory=list)
+    command: str | None = None
+    exit: int | None = None
+    saved: float = 0.0
+    certain: float = 0.0
+    stale: int = 0
+    violations: dict[str, str] = field(default_factory=dict)
+    ldb_saved: float | None = None
+    ldb_stale: int | None = None
+    cpu_seconds: float = 0.0
+
+
+class Settings(Struct, frozen=True):
+    """`options` replaces the doctor's advice with `bkctl backup` and these options."""
+
+    options: list[str] | None = None
+    with_ldb: bool = False
+
+
+def damages_of(seed: int, name: str, intact: Path, truth: Truth) -> list[Damage]:
+    return choose(Random(f"{name} {seed}"), intact, truth.kinds)
+
+
+def play(result: Round, intact: Path, truth: Truth, folder: Path, settings: Settings) -> None:
+    """Play a round in `folder` on hard links to the stores in `intact`, and fill in `result`."""
+    root = folder / "stores"
+    shutil.copytree(intact, root, copy_function=os.link)
+    for damage in result.damages:
+        inflict(damage, root)
+    before = _state(root)
+    _rescue(result, truth, folder, settings)
+    if changed := sorted({name for name, _ in before.items() ^ _state(root).items()}):
+        result.violations["source-changed"] = ", ".join(changed)
+    is_confined = len({damage.store for damage in result.damages}) == 1
+    if result.set == "dead3" and is_confined and (result.saved < 1 or result.stale):
+        result.violations["replica-unused"] = "only one store of three is damaged"
+    if settings.with_ldb and result.set in _LDB_SETS:
+        _repair_with_ldb(result, truth, folder)
+
+
+def _rescue(result: Round, truth: Truth, folder: Path, settings: Settings) -> None:
+    repository = folder / "repository"
+    options = [*store_arguments(result.set, folder / "stores"), "--storage", str(repository)]
+    if settings.options is None:
+        arguments = _ask_doctor(result, options, folder)
+    else:
+        arguments = ["backup", *options, *settings.options]
+        result.command = shlex.join(["bkctl", *arguments])
+    if arguments is None:
+        return
+    outcome = run_bkctl(arguments, folder, "rescue")
+    result.exit = outcome.exit
+    if not _has_ended_well(result, outcome, "the command"):
+        return
+    backup = _finalized(repository)
+    if outcome.exit not in _FINALIZED or backup is None:
+        result.violations["command-failed"] = outcome.last_words
+        return
+    verdict = judge(truth, backup, outcome.exit)
+    result.saved, result.certain, result.stale = verdict.saved, verdict.certain, verdict.stale
+    result.violations |= verdict.violations
+
+
+def _ask_doctor(result: Round, options: list[str], folder: Path) -> list[str] | None:
+    """Return the arguments of the command that the doctor prints, without the program's name."""
+    outcome = run_bkctl(["doctor", *options, "--json"], folder, "doctor")
+    if not _has_ended_well(result, outcome, "doctor"):
+        return None
+    try:
+        advice = json.loads(outcome.stdout)
+        result.command, arguments = advice["command"], advice["arguments"]
+    except (ValueError, KeyError):
+        result.violations["doctor-failed"] = f"exit {outcome.exit}: {outcome.last_words}"
+        return None
+    if not result.command:
+        if not _DICTIONARIES & {damage.kind for damage in result.damages}:
+            result.violations["no-command"] = outcome.last_words
+        return None
+    printed = shlex.split(result.command)
+    if printed[0] != "bkctl" or arguments not in (printed, printed[1:]):
+        result.violations["command-differs"] = f"the arguments are {arguments}"
+    return printed[1:]
+
+
+def _has_ended_well(result: Round, outcome: Outcome, what: str) -> bool:
+    if outcome.exit is None:
+        result.violations["hang"] = f"{what}: {outcome.last_words}"
+    elif outcome.has_crashed:
+        result.violations["traceback"] = f"{what}, exit {outcome.exit}: {outcome.last_words}"
+    return outcome.exit is not None and not outcome.has_crashed
+
+
+def _finalized(repository: Path) -> Path | None:
+    return next((meta.parent for meta in repository.glob("*/backupmeta")), None)
+
+
+def _state(root: Path) -> dict[str, tuple[int, ...]]:
+    """Describe each file and directory, so that any change to one shows."""
+    state = {}
+    for path in root.rglob("*"):
+        status = path.lstat()
+        checksum = zlib.crc32(path.read_bytes()) if path.is_file() else 0
+        facts = status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, checksum
+        state[str(path.relative_to(root))] = facts
+    return state
+
+
+def _repair_with_ldb(result: Round, truth: Truth, folder: Path) -> None:
+    """Record the share of rows that can be read after `ldb repair` on a copy of the store."""
+    db, repository = folder / "ldb" / "db", folder / "ldb-repository"
+    shutil.copytree(folder / "stores" / "tikv1" / "db", db)
+    run_captured(lambda: os.execvp("ldb", ["ldb", f"--db={db}", "repair"]), folder, "ldb")
+    options = ["--raft-log", "ignore", "--region-map", "none", "--resolve-locks", "--skip-damaged"]
+    arguments = ["backup", "--db", str(db), "--storage", str(repository), *options]
+    outcome = run_bkctl(arguments, folder, "ldb-backup")
+    result.ldb_saved, result.ldb_stale = 0.0, 0
+    if outcome.exit is not None and (backup := _finalized(repository)):
+        verdict = judge(truth, backup, outcome.exit)
+        result.ldb_saved, result.ldb_stale = verdict.saved, verdict.stale
