@@ -37,8 +37,11 @@ from tests.system.rescue import forks, truth
 from tests.system.rescue.rounds import Round, Settings, damages_of, play
 from tests.system.rescue.summary import summary
 
-WEIGHTS = {"one": 2, "titan": 4, "tidb85": 5, "dead3": 3, "encrypted": 4}
-"""How often each set is chosen. Those that take longer are chosen less often."""
+WEIGHTS = {"one": 2, "titan": 3, "tidb85": 3, "dead3": 3, "encrypted": 3, "restarted": 3}
+"""How often each set is chosen. Those that take longer are chosen less often.
+
+Only `restarted` has SST files of the lock and raft column families.
+"""
 
 _MEMORY = Path("/dev/shm")
 

@@ -23,7 +23,7 @@ _FINALIZED = (0, 7, 8)
 _DICTIONARIES = {"file-dict", "key-dict"}
 """Without these, an encrypted store cannot be decrypted, so the doctor may have no command."""
 
-_LDB_SETS = {"one"}
+_LDB_SETS = {"one", "restarted"}
 """RocksDB's ldb knows neither encryption nor Titan, and repairs one store, not a cluster."""
 
 
@@ -143,8 +143,12 @@ def _repair_with_ldb(result: Round, truth: Truth, folder: Path) -> None:
     """Record the share of rows that can be read after `ldb repair` on a copy of the store."""
     db, repository = folder / "ldb" / "db", folder / "ldb-repository"
     shutil.copytree(folder / "stores" / "tikv1" / "db", db)
-    run_captured(lambda: os.execvp("ldb", ["ldb", f"--db={db}", "repair"]), folder, "ldb")
+    repair = ["ldb", f"--db={db}", "--ignore_unknown_options", "repair"]
+    run_captured(lambda: os.execvp("ldb", repair), folder, "ldb")
     options = ["--raft-log", "ignore", "--region-map", "none", "--resolve-locks", "--skip-damaged"]
+    if not any(db.glob("*.log")):  # The repair has turned the WAL into SST files.
+        (folder / "ldb" / "no-wal").mkdir()
+        options += ["--wal-dir", str(folder / "ldb" / "no-wal")]
     arguments = ["backup", "--db", str(db), "--storage", str(repository), *options]
     outcome = run_bkctl(arguments, folder, "ldb-backup")
     result.ldb_saved, result.ldb_stale = 0.0, 0
