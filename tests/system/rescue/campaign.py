@@ -94,7 +94,7 @@ class Campaign:
         result.damages = damages_of(result.seed, result.set, intact, known)
         try:
             play(result, intact, known, folder, self._settings)
-        except Exception:  # An unreadable backup is a finding, and the campaign goes on.
+        except Exception:  # noqa: BLE001 - an unreadable backup is a finding
             result.violations["cannot-judge"] = traceback.format_exc()[-600:]
         if self._keep is None:
             shutil.rmtree(folder)

@@ -63,6 +63,8 @@ def preload() -> None:
     for module in pkgutil.walk_packages(bkctl.__path__, "bkctl."):
         if not module.name.startswith(_UNUSED):
             importlib.import_module(module.name)
+    for name in ("multiprocessing.popen_fork", "tomllib"):
+        importlib.import_module(name)
 
 
 def fork(work: Callable[[], object]) -> int:
@@ -77,7 +79,7 @@ def fork(work: Callable[[], object]) -> int:
         code = 0
     except SystemExit as e:
         code = e.code if isinstance(e.code, int) else int(e.code is not None)
-    except BaseException:
+    except BaseException:  # noqa: BLE001 - printed as the interpreter would
         traceback.print_exc()
     finally:
         try:

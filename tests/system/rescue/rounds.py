@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import zlib
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -34,6 +35,7 @@ class Round(Struct):
     set: str
     damages: list[Damage] = field(default_factory=list)
     command: str | None = None
+    expected_exit: int | None = None
     exit: int | None = None
     saved: float = 0.0
     certain: float = 0.0
@@ -106,9 +108,10 @@ def _ask_doctor(result: Round, options: list[str], folder: Path) -> list[str] | 
     except (ValueError, KeyError):
         result.violations["doctor-failed"] = f"exit {outcome.exit}: {outcome.last_words}"
         return None
+    result.expected_exit = advice.get("expected_exit_code")
     if not result.command:
         if not _DICTIONARIES & {damage.kind for damage in result.damages}:
-            result.violations["no-command"] = outcome.last_words
+            result.violations["no-command"] = advice.get("reason") or outcome.last_words
         return None
     printed = shlex.split(result.command)
     if printed[0] != "bkctl" or arguments not in (printed, printed[1:]):
@@ -130,7 +133,7 @@ def _finalized(repository: Path) -> Path | None:
 
 def _state(root: Path) -> dict[str, tuple[int, ...]]:
     """Describe each file and directory, so that any change to one shows."""
-    state = {}
+    state: dict[str, tuple[int, ...]] = {}
     for path in root.rglob("*"):
         status = path.lstat()
         checksum = zlib.crc32(path.read_bytes()) if path.is_file() else 0
@@ -143,8 +146,11 @@ def _repair_with_ldb(result: Round, truth: Truth, folder: Path) -> None:
     """Record the share of rows that can be read after `ldb repair` on a copy of the store."""
     db, repository = folder / "ldb" / "db", folder / "ldb-repository"
     shutil.copytree(folder / "stores" / "tikv1" / "db", db)
-    repair = ["ldb", f"--db={db}", "--ignore_unknown_options", "repair"]
-    run_captured(lambda: os.execvp("ldb", repair), folder, "ldb")
+    # The repair drops column families without SST files. Adding them again fails if they exist.
+    steps = ["repair"], ["create_column_family", "lock"], ["create_column_family", "write"]
+    for step in steps:
+        ldb = ["ldb", f"--db={db}", "--ignore_unknown_options", *step]
+        run_captured(partial(os.execvp, "ldb", ldb), folder, f"ldb-{step[-1]}")
     options = ["--raft-log", "ignore", "--region-map", "none", "--resolve-locks", "--skip-damaged"]
     if not any(db.glob("*.log")):  # The repair has turned the WAL into SST files.
         (folder / "ldb" / "no-wal").mkdir()

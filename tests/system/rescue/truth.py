@@ -118,7 +118,8 @@ def prepare(name: str, folder: Path) -> None:
     locked: set[bytes] = set()
     families: dict[str, str] = {}
     each = [SourceOptions(store, folder, master_key=master_key(name)) for store in stores]
-    with open_stores(each, chooses=True) as opened:
+    opened = open_stores(each, chooses=True)
+    with opened:
         for store, source in zip(stores, opened.own, strict=True):
             families |= {f"{store.name}/db/{f.name}": f.family for f in source.live_files()}
             database = open_database(source.db_dir, source.path)
