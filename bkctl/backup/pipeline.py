@@ -64,13 +64,14 @@ from bkctl.backup.plan.damaged_store import (
     has_unreadable_keys,
     lost_settings,
 )
+from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import fallback_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts
-from bkctl.errors import StorageError
+from bkctl.errors import GcPassedError, StorageError
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
@@ -259,7 +260,12 @@ def _prepare_job(
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
     stored_point = fallback_safe_point(request, scope, stores)
-    gc_risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    try:
+        gc_risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    except GcPassedError as e:
+        if scope.start_ts:
+            raise
+        request, gc_risk = accept_gc_passed(request, e), ""
     if base.name and not scope.has_plain_keys:
         eligibility = (
             RAWKV_INELIGIBLE

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.incremental.base_selection import check_gc_safe_point
 from bkctl.backup.plan.build_plan import may_have_schemas_in
+from bkctl.backup.plan.gc_passed import has_accepted_gc
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, SourceError
@@ -96,6 +97,8 @@ def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores
 
     Return False if nothing shows how far GC had come when the store snapshots were taken.
     """
+    if has_accepted_gc(request):
+        return True
     if request.cluster is not None and not (request.gc_hold and request.gc_hold.is_set):
         # PD was asked when the command started, and nothing has held back GC since then.
         request = replace(request, gc_safe_point=None, gc_hold=None)

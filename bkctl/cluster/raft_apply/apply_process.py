@@ -141,7 +141,11 @@ class Applying:
             place = request.at_rest
             # The process that opened the store has already reported these warnings.
             self._at_rest = AtRest(
-                place.folder, place.db_dir, place.master_key, lambda message: None
+                place.folder,
+                place.db_dir,
+                place.master_key,
+                lambda message: None,
+                repairs=[] if place.salvages else None,
             )
             opened = functools.partial(_open_encrypted, self._at_rest)
             if request.is_live:

@@ -66,11 +66,18 @@ class RaftReplayer(Replayer):
         self._data_dir = data_dir_of(layout.db_dir)
         if self._options.raft_log is not RaftLogMode.IGNORE:
             raft_dir = self._options.raft_dir
-            self.place = raft_log_at(raft_dir) if raft_dir else find_raft_log(self._data_dir)
+            self.place = (
+                raft_log_at(raft_dir)
+                if raft_dir
+                else find_raft_log(self._data_dir, salvages=self._options.salvages)
+            )
         if self.place is not None:
             self._helper.start()
 
     def pinned(self, view: StoreSnapshot) -> None:
+        if view.damage.has_lost_regions:
+            # Without the applied indexes, it is unknown which entries the KV store already has.
+            self.place = None
         if self.place is not None:
             from bkctl.cluster.raft_apply.apply_process import PinLog
 

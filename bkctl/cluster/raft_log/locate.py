@@ -40,12 +40,13 @@ class RocksPlace(Struct, frozen=True):
     wal_dir: Path | None
 
 
-def find_raft_log(data_dir: Path) -> EnginePlace | RocksPlace | None:
+def find_raft_log(data_dir: Path, *, salvages: bool = False) -> EnginePlace | RocksPlace | None:
     """Return the location of the Raft log of the store in `data_dir`, or None if there is none.
 
-    Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read.
+    Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read. With
+    `salvages`, a corrupt last_tikv.toml is ignored.
     """
-    settings = _Settings(data_dir)
+    settings = _Settings(data_dir, salvages=salvages)
     engine = next(filter(_has_engine, settings.engines()), None)
     rocks = next(filter(_has_rocksdb, settings.rocksdbs()), None)
     if engine is not None and rocks is not None:
@@ -79,7 +80,7 @@ def raft_log_at(folder: Path) -> EnginePlace | RocksPlace:
 class _Settings:
     """The path settings in a store's last_tikv.toml, if the file exists."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, *, salvages: bool) -> None:
         self._data_dir = data_dir
         path = data_dir / _SETTINGS
         self._settings: dict[str, object] = {}
@@ -92,6 +93,8 @@ class _Settings:
                 f"{path}: TiKV's saved configuration cannot be read ({e.strerror})"
             ) from None
         except ValueError as e:
+            if salvages:
+                return  # opening the store reports this as a repair
             raise SourceError(
                 f"{path}: TiKV's saved configuration is not valid TOML: {' '.join(str(e).split())}"
             ) from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups, split_destination
+from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
@@ -78,7 +79,10 @@ class ChainContents:
         self.has_plain_keys = has_plain_keys(self._is_raw, self._api_version)
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         with advising_skip_damaged(is_set=salvage is not None):
-            schemas = Schemas() if self._is_raw else schemas_at_end(schema_reader)
+            read_own = Schemas if self._is_raw else partial(schemas_at_end, schema_reader)
+            schemas = choose_schemas(request, read_own, meta.cluster_id, self.end_ts)
+        if lost_schemas:
+            schemas = replace(schemas, may_lack_tables=True)
         self.tables, self.databases = tables_to_export(
             schemas, request, is_raw=self._is_raw, api_version=self._api_version
         )

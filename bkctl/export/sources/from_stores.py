@@ -21,17 +21,19 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
 from bkctl.backup.plan.damaged_store import find_corruption_losses
+from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
-from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
+from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
 from bkctl.export.loading.placement_policy import POLICIES, policies_of
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
+from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
@@ -73,7 +75,10 @@ class StoreContents:
         store_id = stores.ident.store_id if request.store_id is None else request.store_id
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
-        check_has_versions(stores, scope)
+        try:
+            check_has_versions(stores, scope)
+        except GcPassedError as e:
+            request = accept_gc_passed(request, e)
         found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
         stores = opened.stores
         peek = partial(
@@ -87,20 +92,19 @@ class StoreContents:
             is_cancelled=is_cancelled,
             request=request,
         )
-        schemas = Schemas()
-        if not scope.is_raw and may_have_schemas_in(stores):
-            schemas = self._read_schemas(
-                peek, may_be_missing=request.allow_gaps and not export.tables
-            )
+        read_own = partial(_read_schemas, peek, stores, scope)
+        schemas = choose_schemas(export, read_own, stores.ident.cluster_id, scope.end_ts)
+        if request.uncertain or any(_damaged_schemas(found.regions, stores, scope)):
+            schemas = replace(schemas, may_lack_tables=not scope.is_raw)
         self.tables, self.databases = tables_to_export(
             schemas, export, is_raw=scope.is_raw, api_version=scope.api_version
         )
-        if policies_of(self.tables.tables):
+        if export.borrowed is None and policies_of(self.tables.tables):
             with peek(POLICIES) as reader:
                 schemas = replace(schemas, policies=tuple(reader.policies()))
         self.schemas = schemas
         self._is_now = export.is_now
-        if self.tables.has_schemas:
+        if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
@@ -147,25 +151,6 @@ class StoreContents:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)
         return result
 
-    def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
-        """Read the database and table definitions that TiDB keeps in the stores.
-
-        `peek` is a function that opens a reader for these definitions. If they cannot be read,
-        raise SourceError. With `may_be_missing`, record a warning and return no definitions
-        instead; table rows are then exported as plain keys and values.
-        """
-        try:
-            with peek() as schemas:
-                return read_schemas(schemas)
-        except SourceError as e:
-            if not may_be_missing:
-                raise
-            self.notes.append(
-                f"{e}. Without TiDB's schemas, any table rows are exported as keys and values "
-                "instead"
-            )
-            return Schemas()
-
     def _lost(self, lost: Iterable[UncoveredKeys], what: str = "keys") -> Iterator[str]:
         """Yield a message for each key range that is lost or uncertain."""
         for each in lost:
@@ -200,6 +185,14 @@ class StoreContents:
                 "pass --allow-gaps to export the available data"
             )
         yield from lines
+
+
+def _read_schemas(peek: _Peek, stores: Stores, scope: Scope) -> Schemas:
+    """Read the definitions that TiDB keeps in the stores, with the reader that `peek` opens."""
+    if scope.is_raw or not may_have_schemas_in(stores):
+        return Schemas()
+    with peek() as schemas:
+        return read_schemas(schemas)
 
 
 def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator[str]:
@@ -292,7 +285,7 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
         return
     point = stored_safe_point(stores)
     if point is not None and point > scope.end_ts:
-        raise UsageError(
+        raise GcPassedError(
             f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "
             f"{format_ts(point)}, so older row versions may have been garbage-collected. Specify "
             "a later --at, or export a backup from that time"

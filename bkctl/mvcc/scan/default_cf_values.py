@@ -112,7 +112,10 @@ class LongValues:
             try:
                 values = self._scan.resolve(keys, stored)
             except CorruptionError as e:
-                raise self._first_error(keys, stored) or e from None
+                error = self._first_error(keys, stored) or e
+                # Start a new scan if the caller skips the key and requests the others again.
+                self._scan, self._last = None, b""
+                raise error from None
             count = len(values)
             self._usual_size = max(_LEAST_SIZE, int(values.lengths.sum()) // count)
             yield keys.slice(0, count), values
