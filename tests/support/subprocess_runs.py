@@ -43,6 +43,7 @@ def _run(
     resource_tracker._resource_tracker._fd = None  # type: ignore[attr-defined]
     os.environ.clear()
     os.environ.update(env)
+    tempfile.tempdir = None  # the server may have cached its own TMPDIR
     os.chdir(folder)
     sys.argv = words
     exec(script or "from bkctl.__main__ import main\nmain()\n", {"__name__": "__main__"})
