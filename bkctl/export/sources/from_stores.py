@@ -15,33 +15,36 @@ from bkctl.backup.dispatch.split_ranges import Sizes
 from bkctl.backup.finalize.recovery_point import with_store_states
 from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.model.context import Claimed, Job, RunContext, StoreReads
+from bkctl.backup.model.key_coverage import disjoint_lost_keys
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
-from bkctl.backup.plan.build_plan import may_have_schemas_in, plan_reads
+from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
 from bkctl.backup.plan.damaged_store import find_corruption_losses
+from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
-from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
+from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
 from bkctl.export.loading.placement_policy import POLICIES, policies_of
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
+from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.store.scan.table_cache import Tables
 from bkctl.tidb.schema.meta_reader import SchemaReader
-from bkctl.tidb.tablecodec import table_of
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
@@ -72,7 +75,10 @@ class StoreContents:
         store_id = stores.ident.store_id if request.store_id is None else request.store_id
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
-        check_has_versions(stores, scope)
+        try:
+            check_has_versions(stores, scope)
+        except GcPassedError as e:
+            request = accept_gc_passed(request, e)
         found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
         stores = opened.stores
         peek = partial(
@@ -86,26 +92,31 @@ class StoreContents:
             is_cancelled=is_cancelled,
             request=request,
         )
-        schemas = Schemas()
-        if not scope.is_raw and may_have_schemas_in(stores):
-            schemas = self._read_schemas(
-                peek, may_be_missing=request.allow_gaps and not export.tables
-            )
+        read_own = partial(_read_schemas, peek, stores, scope)
+        schemas = choose_schemas(export, read_own, stores.ident.cluster_id, scope.end_ts)
+        if request.uncertain or any(_damaged_schemas(found.regions, stores, scope)):
+            schemas = replace(schemas, may_lack_tables=not scope.is_raw)
         self.tables, self.databases = tables_to_export(
             schemas, export, is_raw=scope.is_raw, api_version=scope.api_version
         )
-        if policies_of(self.tables.tables):
+        if export.borrowed is None and policies_of(self.tables.tables):
             with peek(POLICIES) as reader:
                 schemas = replace(schemas, policies=tuple(reader.policies()))
         self.schemas = schemas
         self._is_now = export.is_now
-        if self.tables.has_schemas:
+        if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
-        found, lost = find_corruption_losses(job, found, is_cancelled)
+        job = replace(job, may_omit=request.source.salvages)
+        found, lost = find_corruption_losses(job, found)
         read = plan_reads(job, found, executor.find_changes, lost)
-        self.lost = tuple(self._lost(read.lost))
+        self._planned_losses = self.lost = (
+            *self._lost(read.lost),
+            *self._lost(read.uncertain, "uncertain keys"),
+            *_damaged_schemas(found.regions, stores, scope),
+        )
+        self.notes += read.repairs
         self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
         self.minority, self.refused = read.minority, read.refused
         self._job, self._read = job, with_store_states(job, read)
@@ -134,35 +145,18 @@ class StoreContents:
         that are later than this machine's clock.
         """
         result = run_plan(self._job, self._read, claimed, context, specify)
+        self.lost = (*self._planned_losses, *self._lost(result.lost))
+        self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)
         return result
 
-    def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
-        """Read the database and table definitions that TiDB keeps in the stores.
-
-        `peek` is a function that opens a reader for these definitions. If they cannot be read,
-        raise SourceError. With `may_be_missing`, record a warning and return no definitions
-        instead; table rows are then exported as plain keys and values.
-        """
-        try:
-            with peek() as schemas:
-                return read_schemas(schemas)
-        except SourceError as e:
-            if not may_be_missing:
-                raise
-            self.notes.append(
-                f"{e}. Without TiDB's schemas, any table rows are exported as keys and values "
-                "instead"
-            )
-            return Schemas()
-
-    def _lost(self, lost: Iterable[UncoveredKeys]) -> Iterator[str]:
-        """Yield a message for each key range that is lost because a store file is corrupt."""
+    def _lost(self, lost: Iterable[UncoveredKeys], what: str = "keys") -> Iterator[str]:
+        """Yield a message for each key range that is lost or uncertain."""
         for each in lost:
             table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
             prefix = "" if table is None else f"table {table.shown_name}: "
-            yield f"{prefix}keys {KeySet((each.keys,))}: {each.reason}"
+            yield f"{prefix}{what} {KeySet((each.keys,))}: {each.reason}"
 
     def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: BackupRequest) -> Iterator[str]:
         """Yield a message for each table or key range to export that the stores are missing.
@@ -191,6 +185,32 @@ class StoreContents:
                 "pass --allow-gaps to export the available data"
             )
         yield from lines
+
+
+def _read_schemas(peek: _Peek, stores: Stores, scope: Scope) -> Schemas:
+    """Read the definitions that TiDB keeps in the stores, with the reader that `peek` opens."""
+    if scope.is_raw or not may_have_schemas_in(stores):
+        return Schemas()
+    with peek() as schemas:
+        return read_schemas(schemas)
+
+
+def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator[str]:
+    """Yield a message for each lost or uncertain part of TiDB's schemas.
+
+    An export does not read the rows of a table whose definition is missing, so it has to say so.
+    """
+    found = regions.assignment
+    if found is None or not regions.skips_damaged or scope.is_raw:
+        return
+    if may_have_schemas_in(stores) or scope.keys is not None:
+        unreported = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
+        for what, ranges in (("keys", found.lost), ("uncertain keys", found.uncertain)):
+            for each in disjoint_lost_keys(ranges, unreported):
+                yield (
+                    f"TiDB's schemas: {what} {KeySet((each.keys,))}: tables may be missing or have "
+                    f"outdated definitions: {each.reason}"
+                )
 
 
 @contextlib.contextmanager
@@ -265,7 +285,7 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
         return
     point = stored_safe_point(stores)
     if point is not None and point > scope.end_ts:
-        raise UsageError(
+        raise GcPassedError(
             f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "
             f"{format_ts(point)}, so older row versions may have been garbage-collected. Specify "
             "a later --at, or export a backup from that time"
