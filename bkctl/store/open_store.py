@@ -208,14 +208,24 @@ class Source:
 
     def _note_lost_ident(self) -> None:
         """Give up the Region records if they may be useless because the store's ID is lost."""
-        if self.options.rebuilds and self.options.store_id is None:
-            for keys in self.lost:
-                is_default = keys.family == "default" and not keys.only_values
-                if is_default and keys.lower <= IDENT_KEY < keys.upper:
-                    self.damage.lose_regions(
-                        f"{keys.why}; this file held the store's ID, which --store-id can supply"
-                    )
-                    return
+        if not self.options.rebuilds or self.options.store_id is not None:
+            return
+        reasons = [
+            keys.why
+            for keys in self.lost
+            if keys.family == "default" and keys.lower <= IDENT_KEY < keys.upper
+        ]
+        # The record never changes, so a copy in any other file is as good.
+        has_copy = any(
+            file.family == "default"
+            and file.smallest_key == IDENT_KEY
+            and not any(file.name in why for why in reasons)
+            for file in self.live_files()
+        )
+        if reasons and not has_copy:
+            self.damage.lose_regions(
+                f"{reasons[0]}; this file held the store's ID, which --store-id can supply"
+            )
 
     def _identify(self) -> None:
         """Read the store's identity and column families; the logs must have been replayed."""
