@@ -32,7 +32,15 @@ from bkctl.store.format.wal_reader import Opener, WalSummary, read_wal
 _POINT_IN_TIME = (
     "use --recovery point-in-time to read only the writes before the corruption, as TiKV would"
 )
-_INCOMPLETE = "the store is incomplete: supply the missing WAL file, or back up another replica"
+_INCOMPLETE = (
+    "the store is incomplete: supply the missing WAL file, or back up another replica; backup and "
+    "export save what is left with --skip-damaged"
+)
+
+
+def without_advice(error: CorruptionError) -> str:
+    """Return the message of an error from `check_logs` without its remedy."""
+    return str(error).removesuffix(f"; {_INCOMPLETE}").removesuffix(f"; {_POINT_IN_TIME}")
 
 
 class KeptLog(Struct, frozen=True):

@@ -35,7 +35,7 @@ from bkctl.process.shortage import shortage_from_error
 from bkctl.sst.format.file_reader import FileReader
 
 _BATCH = struct.Struct("<QI")
-_ZSTD = b"\7"
+ZSTD = b"\7"
 _MAX_SEQUENCE = (1 << 56) - 1
 # RocksDB's own limit is 4 GiB; TiKV's batches are a few MiB.
 _MAX_BATCH = 1 << 30
@@ -78,7 +78,7 @@ def read_wal(path: Path, number: int, opened: Opener = FileReader) -> WalSummary
         try:
             for batch, end in _batches(file, number):
                 if batch is not None:
-                    sequence, count = _numbers(batch, size)
+                    sequence, count = batch_numbers(batch, size)
                     first = sequence if first is None else first
                     next_sequence = sequence + count
                     highest = max(highest, next_sequence - 1)
@@ -115,17 +115,18 @@ def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]
     for record in read_log(read_blocks(file.read_at, file.size), number):
         if record.kind == FULL:
             yield (
-                _decompress(record.payload, record_start) if is_compressed else record.payload,
+                decompress(record.payload, record_start) if is_compressed else record.payload,
                 record.end,
             )
         else:
             if record.kind == SET_COMPRESSION:
-                is_compressed = record.payload[:1] == _ZSTD
+                is_compressed = record.payload[:1] == ZSTD
             yield None, record.end
         record_start = record.end
 
 
-def _decompress(record: bytes, record_start: int) -> bytes:
+def decompress(record: bytes, record_start: int) -> bytes:
+    """Decompress a WAL record; raise BrokenLogError, with `record_start`, if it is invalid."""
     import zstandard  # few logs are compressed
 
     try:
@@ -139,7 +140,7 @@ def _decompress(record: bytes, record_start: int) -> bytes:
     return plain
 
 
-def _numbers(batch: bytes, record_start: int) -> tuple[int, int]:
+def batch_numbers(batch: bytes, record_start: int) -> tuple[int, int]:
     """Return the first sequence number and the write count of a write batch."""
     if len(batch) < _BATCH.size:
         raise BrokenLogError(record_start, "a WAL record is too short for a write batch")
@@ -156,8 +157,7 @@ def _has_records_after(file: FileReader, offset: int, number: int) -> bool:
     start = offset - offset % BLOCK_SIZE
     block = file.read_at(start, BLOCK_SIZE)
     if any(
-        _is_valid_record(block, pos, number)
-        for pos in _candidate_offsets(block, offset - start + 1)
+        _is_valid_record(block, pos, number) for pos in candidate_offsets(block, offset - start + 1)
     ):
         return True
     # In later blocks, a record starts at the start of the block.
@@ -175,7 +175,7 @@ def _is_valid_record(block: bytes, pos: int, number: int) -> bool:
         return False
 
 
-def _candidate_offsets(block: bytes, first: int) -> list[int]:
+def candidate_offsets(block: bytes, first: int) -> list[int]:
     """Return the offsets in a WAL block, from `first` on, that might hold a record header."""
     count = len(block) - HEADER_SIZE + 1
     if count <= first:
