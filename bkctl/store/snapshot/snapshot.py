@@ -337,7 +337,9 @@ class StoreSnapshot:
             # A recycled WAL file is overwritten in place once it is obsolete.
             if self._layout.recycles_wal and logs and moved_on():
                 return None
-            self._logged = self._wals.check(state, logs, self.db_dir, self.open_copy)
+            self._logged = self._wals.check(
+                state, logs, self.db_dir, self.open_copy, self.replace_file
+            )
         return state
 
     def _open_files(self, state: ManifestState) -> None:
