@@ -50,16 +50,11 @@ class RaftSource(Source):
         """Return a context manager that yields the RaftReplayer for applying the store's Raft log.
 
         Use it only on a store opened with `is_led=True`, whose log is not applied automatically. If
-        the store has no Raft log, the context manager replays RocksDB's WAL and yields None.
+        the store has no Raft log, the context manager replays RocksDB's WAL and yields None. A
+        store that is being salvaged and has lost its log is treated as having an empty one.
         """
         with self._view.replaying() as folder:
-            if self._raft.place is None:
-                if self._view.has_wal:
-                    self._raft.replay(folder, self.path)
-                yield None
-            else:
-                self._raft.folder = folder
-                yield self._raft
+            yield self._raft if self._raft.begin(folder, has_wal=self._view.has_wal) else None
 
     def finish_opening(self) -> None:
         """Finish opening the store after the caller has applied its Raft log.
@@ -75,7 +70,7 @@ class RaftSource(Source):
     def _identify(self) -> None:
         super()._identify()
         self.replica_statuses = self._raft.replica_statuses
-        if self._raft.place is None and not self.is_log_ignored:
+        if self._raft.place is None and not (self.is_log_ignored or self.replica_statuses):
             self._refuse_missing_log()
 
     def __enter__(self) -> RaftSource:

@@ -97,6 +97,7 @@ class Applier:
         replicas: Replicas,
         passes: Sequence[ApplyLimit],
         find_sst: FindSst,
+        locate: Callable[[Replica, RaftLog], LogPosition] = find_log_position,
     ) -> None:
         """Prepare to apply the Raft log `log` to the KV store `kv`.
 
@@ -104,11 +105,12 @@ class Applier:
         - `passes`: one function for each round of applying. A round visits every Region, and its
           function returns the Raft index at which to stop for a given replica.
         - `find_sst`: a function that finds the file named by an IngestSst command.
+        - `locate`: a function that returns a replica's Raft indexes.
 
         Use one round for committed entries and a later round for uncommitted ones, because a
         committed Region merge can invalidate uncommitted entries.
         """
-        self._log, self._replicas = log, replicas
+        self._log, self._replicas, self._locate = log, replicas, locate
         self._apply_limit, *self._later_passes = passes
         self._writer = Writer(kv, find_sst)
         self._progress: dict[int, ApplyProgress] = {}
@@ -193,7 +195,7 @@ class Applier:
             replica.check_own_peer()
             if replica.has_log:
                 # Even for a replica that applies no entries, because its log may be the newest.
-                progress.log_position = find_log_position(replica, self._log)
+                progress.log_position = self._locate(replica, self._log)
         except CorruptionError as e:
             progress.trouble = e
         return self._continue_apply(progress)

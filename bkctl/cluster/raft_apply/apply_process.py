@@ -1,19 +1,26 @@
 """Implements the subprocess that snapshots a store's Raft log and applies it to the store snapshot.
 
 Corrupt data could crash RocksDB or exhaust memory, so this runs apart from the process that must
-report the failure. Requests arrive in this order, each once except for ApplyLog:
+report the failure. Requests arrive in this order, each once except for BorrowLog and
+ApplyLog. Those in parentheses are used only for a rescue:
 
     PinLog     open the Raft log's files, which fixes their current state
+    (LoseLog)  instead of PinLog: the store has no Raft log
+    (NoteGap)  read the Regions' states from before a gap in the WAL
+    (NeedsLog) replay the WAL, and return whether the store ever applied a Raft entry
+    (BorrowLog) open the files of another store's Raft log
     ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
                the status of each Region, in batches
+    (TellDamage) return the damage to the Raft log, and what is left of the gap in the WAL
     ApplyLog   apply the Raft log as far as requested, and return the statuses
     Finish     flush all changes to SST files
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,12 +31,16 @@ from bkctl.cluster.raft_apply.apply import Applier, ApplyLimit, ApplyProgress
 from bkctl.cluster.raft_apply.log_position import LogPosition, find_log_position
 from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus, status_of_replica
+from bkctl.cluster.raft_apply.rescued_log import LogDoubts, return_unusable_entries
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
+from bkctl.cluster.raft_apply.wal_refill import Refill, Span, applied_indexes
+from bkctl.cluster.raft_log.borrowed import BorrowedLog
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
 from bkctl.cluster.raft_log.log_file import LogFileReader, OpenFile, PlainFile
 from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
+from bkctl.cluster.raft_log.salvage import SalvagedLog, lost_log, salvage_log
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.store.datadir.layout import locate
@@ -39,8 +50,8 @@ from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_i
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.kv import KvStore
-    from bkctl.process.folders import PrivateFolder
     from bkctl.store.encryption.dictionary import AtRest, AtRestPlace
+    from bkctl.store.format.wal_salvage import GapStart
 
 _BATCH = 1024
 # Memory for a copy of the Raft log of a running, encrypted store.
@@ -55,6 +66,7 @@ class PinLog(Struct, frozen=True):
     - `is_live`: whether a process has the store open.
     - `point_in_time`: whether corruption at the end of the log ends the log instead of failing.
     - `at_rest`: the location of the encryption keys, if the store is encrypted at rest.
+    - `salvages`: whether a log that cannot be opened counts as lost instead of failing.
     """
 
     place: EnginePlace | RocksPlace
@@ -62,6 +74,40 @@ class PinLog(Struct, frozen=True):
     is_live: bool
     point_in_time: bool
     at_rest: AtRestPlace | None = None
+    salvages: bool = False
+
+    @property
+    def path(self) -> Path:
+        """The Raft log's directory, for messages."""
+        return self.place.folders[0] if isinstance(self.place, EnginePlace) else self.place.path
+
+
+class LoseLog(Struct, frozen=True):
+    """A request to continue without the Raft log, which is missing from the directory `path`."""
+
+    path: Path
+    at_rest: AtRestPlace | None
+
+
+class BorrowLog(Struct, frozen=True):
+    """A request to snapshot another store's Raft log, in order to borrow its newer entries."""
+
+    pin: PinLog
+
+
+class NoteGap(Struct, frozen=True):
+    """A request to prepare for filling a gap in the WAL, which must not have been replayed yet.
+
+    `folder` is the directory of the store snapshot, and `source` is the store's own directory.
+    """
+
+    folder: Path
+    source: Path
+    start: GapStart
+
+
+class TellDamage(Struct, frozen=True):
+    """A request for two replies: `log_damage` and `unfilled` of the open log."""
 
 
 class ReadLog(Struct, frozen=True):
@@ -71,7 +117,8 @@ class ReadLog(Struct, frozen=True):
     - `source`: the store's own directory, for messages.
     - `imports`: the store's directory of SST files to ingest.
     - `tells`: whether to reply with the store's identity and the status of each replica.
-    - `salvages`: whether to rebuild the store's identity record (StoreIdent) if it was lost.
+    - `salvages`: whether to use what is valid of a damaged Raft log, and to rebuild the store's
+      identity record (StoreIdent) if it was lost.
     - `store_id`: the store ID for the rebuilt record, or None to infer it from the Regions.
     """
 
@@ -81,6 +128,12 @@ class ReadLog(Struct, frozen=True):
     tells: bool
     salvages: bool = False
     store_id: int | None = None
+
+
+class NeedsLog(Struct, frozen=True):
+    """A request to open the store snapshot, and tell whether it ever applied a Raft entry."""
+
+    read: ReadLog
 
 
 class ApplyLog(Struct, frozen=True):
@@ -102,58 +155,116 @@ class Finish(Struct, frozen=True):
     """
 
 
+_Request = (
+    PinLog | LoseLog | BorrowLog | NoteGap | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
+)
+
+
+class _PinnedLog(Struct, frozen=True):
+    """The open files of a Raft log, or the reason why there are none."""
+
+    path: Path
+    files: PinnedRaftLog | None
+    damage: str = ""
+
+    def salvage(self, keep_from: Mapping[int, int]) -> SalvagedLog:
+        if self.files is None:
+            return lost_log(self.path, self.damage)
+        return salvage_log(self.files, keep_from, self.path)
+
+
 class Applying:
     """The request handler of the subprocess that applies the Raft log."""
 
     def __init__(self) -> None:
-        self._pinned: PinnedRaftLog | None = None
+        self._pinned: _PinnedLog | None = None
+        self._lenders: list[_PinnedLog] = []
+        self._before_gap: dict[bytes, bytes] | None = None
+        self._kv: KvStore | None = None
         self._read: _OpenLog | None = None
         self._at_rest: AtRest | None = None
-        self._memory: PrivateFolder | None = None
+        self._resources = contextlib.ExitStack()
 
-    def __call__(self, request: PinLog | ReadLog | ApplyLog | Finish) -> Iterator[Any]:
+    def __call__(self, request: _Request) -> Iterator[Any]:
         """Handle one request from the parent process, and yield the replies."""
-        if isinstance(request, PinLog):
-            self._pinned = self._pin(request)
+        if isinstance(request, PinLog | LoseLog | BorrowLog | NoteGap):
+            self._prepare(request)
+        elif isinstance(request, NeedsLog):
+            applied = Replicas(self._open(request.read), 0).applied
+            yield max(applied.values(), default=0) > RAFT_INIT_LOG_INDEX
         elif isinstance(request, ReadLog):
             assert self._pinned is not None
-            self._read = _OpenLog(request, self._pinned, self._at_rest)
+            kv = self._open(request)
+            self._read = _OpenLog(request, kv, self._pinned, self._lenders, self._before_gap)
             if request.tells:
                 yield self._read.ident
                 yield from _in_batches(self._read.survey())
+        elif isinstance(request, TellDamage):
+            assert self._read is not None
+            yield self._read.log_damage
+            yield self._read.unfilled
         elif isinstance(request, ApplyLog):
             assert self._read is not None
             yield from _in_batches(self._read.apply(request))
         else:
-            assert self._read is not None
-            assert self._pinned is not None
-            self._read.kv.finish()
-            self._pinned.close()
-            if self._memory is not None:
-                self._memory.close()
+            assert self._kv is not None
+            self._kv.finish()
+            self._resources.close()
 
-    def _pin(self, request: PinLog) -> PinnedRaftLog:
+    def _prepare(self, request: PinLog | LoseLog | BorrowLog | NoteGap) -> None:
+        if isinstance(request, PinLog):
+            self._at_rest = _open_keys(request.at_rest)
+            self._pinned = self._pin(request, self._at_rest)
+        elif isinstance(request, LoseLog):
+            self._at_rest = _open_keys(request.at_rest)
+            damage = (
+                f"{request.path}: the store's Raft log is missing (if it is elsewhere, specify "
+                "--raft-dir)"
+            )
+            self._pinned = _PinnedLog(request.path, None, damage)
+        elif isinstance(request, BorrowLog):
+            self._lenders.append(self._pin(request.pin, _open_keys(request.pin.at_rest)))
+        else:
+            from bkctl.cluster.raft_apply.before_gap import records_before
+
+            # Without the records, the gap is not filled, and all keys stay uncertain.
+            with contextlib.suppress(CorruptionError):
+                self._before_gap = records_before(request.folder, request.source, request.start)
+
+    def _open(self, request: ReadLog) -> KvStore:
+        if self._kv is None:
+            self._kv = _open_kv(request, self._at_rest)
+        return self._kv
+
+    def _pin(self, request: PinLog, at_rest: AtRest | None) -> _PinnedLog:
         folder = request.folder
         opened: OpenFile = PlainFile
-        if request.at_rest is not None:
-            from bkctl.store.encryption.dictionary import AtRest
-
-            place = request.at_rest
-            # The process that opened the store has already reported these warnings.
-            self._at_rest = AtRest(
-                place.folder, place.db_dir, place.master_key, lambda message: None
-            )
-            opened = functools.partial(_open_encrypted, self._at_rest)
+        if at_rest is not None:
+            opened = functools.partial(_open_encrypted, at_rest)
             if request.is_live:
-                self._memory = memory_folder(folder.parent, _COPY_BYTES)
-                folder = self._memory.path
-        return pin_raft_log(
-            request.place,
-            folder,
-            is_live=request.is_live,
-            point_in_time=request.point_in_time,
-            open_file=opened,
-        )
+                folder = self._resources.enter_context(memory_folder(folder.parent, _COPY_BYTES))
+        try:
+            files = pin_raft_log(
+                request.place,
+                folder,
+                is_live=request.is_live,
+                point_in_time=request.point_in_time and not request.salvages,
+                open_file=opened,
+            )
+        except (CorruptionError, SourceError) as e:
+            if not request.salvages:
+                raise
+            return _PinnedLog(request.path, None, str(e))
+        return _PinnedLog(request.path, self._resources.enter_context(files))
+
+
+def _open_keys(place: AtRestPlace | None) -> AtRest | None:
+    if place is None:
+        return None
+    from bkctl.store.encryption.dictionary import AtRest
+
+    # The process that opened the store has already reported these warnings.
+    return AtRest(place.folder, place.db_dir, place.master_key, lambda message: None)
 
 
 def pin_raft_log(
@@ -203,14 +314,48 @@ def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
 
 
 class _OpenLog:
-    """An open Raft log and the KV store to apply it to."""
+    """An open Raft log and the KV store to apply it to.
 
-    def __init__(self, request: ReadLog, pinned: PinnedRaftLog, at_rest: AtRest | None) -> None:
-        self.kv = _open_kv(request, at_rest)
-        self._imports = request.imports
+    `unfilled` has the key ranges that a gap in the WAL still affects, or is None if no attempt was
+    made to fill one.
+    """
+
+    def __init__(
+        self,
+        request: ReadLog,
+        kv: KvStore,
+        pinned: _PinnedLog,
+        lenders: Sequence[_PinnedLog],
+        before_gap: Mapping[bytes, bytes] | None,
+    ) -> None:
+        self.kv = kv
+        self._find_sst = functools.partial(_find_sst, request.imports)
         self.ident = _ident(self.kv, request)
-        self._log = pinned.read(self._replicas().applied)
+        self._doubts: LogDoubts | None = None
+        self.unfilled: list[Span] | None = None
+        keep_from = applied = self._replicas().applied
+        if before_gap is not None:
+            keep_from = applied_indexes(before_gap)
+        if request.salvages:
+            salvaged = pinned.salvage(keep_from)
+            self._log = salvaged.log
+            self._doubts = LogDoubts(salvaged, self._replicas().at_first())
+        else:
+            assert pinned.files is not None
+            self._log = pinned.files.read(keep_from)
         _check_same_store(self._log, self.ident, request.source)
+        if lenders:
+            others = [each.salvage(keep_from).log for each in lenders]
+            self._log = BorrowedLog(self._log, others, applied)
+        self._locate = find_log_position if self._doubts is None else self._doubts.position
+        if before_gap is not None and self._doubts is not None:
+            refill = Refill(kv, self.ident.store_id, self._log, self._doubts, self._find_sst)
+            self.unfilled = refill.run(before_gap)
+
+    @property
+    def log_damage(self) -> str:
+        """A description of the damage to the store's own Raft log, or "" if there is none."""
+        return "" if self._doubts is None else self._doubts.damage
 
     def _replicas(self) -> Replicas:
         return Replicas(self.kv, self.ident.store_id)
@@ -232,17 +377,27 @@ class _OpenLog:
 
     def _position(self, replica: Replica) -> ApplyProgress:
         try:
-            return ApplyProgress(replica, find_log_position(replica, self._log))
+            return self._judged(ApplyProgress(replica, self._locate(replica, self._log)))
         except CorruptionError as e:
             return ApplyProgress(replica, trouble=e)
 
+    def _judged(self, progress: ApplyProgress) -> ApplyProgress:
+        """Return `progress`, with an error only if the store's own log is unusable or in doubt."""
+        if isinstance(self._log, BorrowedLog):
+            return_unusable_entries(progress, self._log)
+        if self._doubts is not None:
+            self._doubts.mark(progress)
+        return progress
+
     def apply(self, request: ApplyLog) -> Iterator[ApplyProgress]:
         """Apply the Raft log as far as requested, and yield each Region's progress."""
-        find = functools.partial(_find_sst, self._imports)
         passes = tuple(
             _with_decided_regions(usual, request.decided) for usual in _PASSES[request.mode]
         )
-        return Applier(self.kv, self._log, self._replicas(), passes, find).apply_all()
+        applier = Applier(
+            self.kv, self._log, self._replicas(), passes, self._find_sst, self._locate
+        )
+        return map(self._judged, applier.apply_all())
 
 
 def _with_decided_regions(usual: ApplyLimit, decided: Mapping[int, int]) -> ApplyLimit:

@@ -5,24 +5,28 @@ Only the subprocess that this module starts loads RocksDB and the Raft log reade
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.errors import WorkerDiedError
 from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import Replayer, SourceOptions
 from bkctl.store.snapshot.probe_process import reader_death_error
 from bkctl.store.snapshot.snapshot import StoreSnapshot
+from bkctl.store.snapshot.wal_copies import WalGap
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.apply_process import Applying
+    from bkctl.cluster.raft_apply.apply_process import Applying, PinLog, ReadLog
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.store.encryption.dictionary import AtRestPlace
 
@@ -51,6 +55,11 @@ class RaftReplayer(Replayer):
         self._data_dir = Path()
         self._source = Path()
         self._at_rest: AtRestPlace | None = None
+        self._pin: PinLog | None = None
+        self._damage = DamageLog()
+        self._gap: WalGap | None = None
+        self._may_be_lost = False
+        self._log_damage = ""
         self.is_led = is_led
         self.folder = Path()
         self.place: EnginePlace | RocksPlace | None = None
@@ -65,35 +74,81 @@ class RaftReplayer(Replayer):
         self._at_rest = None if layout.at_rest is None else layout.at_rest.place
         self._data_dir = data_dir_of(layout.db_dir)
         if self._options.raft_log is not RaftLogMode.IGNORE:
-            raft_dir = self._options.raft_dir
-            self.place = raft_log_at(raft_dir) if raft_dir else find_raft_log(self._data_dir)
-        if self.place is not None:
+            raft_dir, salvages = self._options.raft_dir, self._options.salvages
+            self.place = (
+                raft_log_at(raft_dir)
+                if raft_dir
+                else find_raft_log(self._data_dir, salvages=salvages)
+            )
+            self._may_be_lost = salvages and self.place is None
+        if self.place is not None or self._may_be_lost:
             self._helper.start()
 
     def pinned(self, view: StoreSnapshot) -> None:
-        if self.place is not None:
-            from bkctl.cluster.raft_apply.apply_process import PinLog
+        self._damage = view.damage
+        self._may_be_lost &= "raft" in view.state.families
+        if self.place is None:
+            return
+        from bkctl.cluster.raft_apply.apply_process import NoteGap, PinLog
 
-            point_in_time = self._options.point_in_time
-            self._ask(PinLog(self.place, view.folder, view.is_live, point_in_time, self._at_rest))
+        options = self._options
+        self._pin = PinLog(
+            self.place,
+            view.folder,
+            view.is_live,
+            options.point_in_time,
+            self._at_rest,
+            options.salvages,
+        )
+        self._ask(self._pin)
+        self._gap = next((each for each in view.damage.uncertain if isinstance(each, WalGap)), None)
+        if self._gap is not None:
+            self._ask(NoteGap(view.db_dir, self._source, self._gap.start))
+
+    def borrow_from(self, other: RaftReplayer) -> None:
+        """Let lagging replicas take their missing entries from the Raft log of another store.
+
+        Call this before `read`. The stores must belong to one cluster. Entries that are corrupt or
+        gone are not borrowed, and the replica then remains behind.
+        """
+        from bkctl.cluster.raft_apply.apply_process import BorrowLog
+
+        if other._pin is not None:
+            self._ask(BorrowLog(replace(other._pin, salvages=True)))
+
+    def begin(self, folder: Path, *, has_wal: bool) -> bool:
+        """Prepare to replay into the snapshot in `folder`; return whether Raft logs are involved.
+
+        They are if the store has a Raft log, or if it is being salvaged and has lost its log.
+        Otherwise, this replays the WAL, and nothing is left to do.
+        """
+        self.folder = folder
+        if self.place is not None:
+            return True
+        if self._may_be_lost:
+            from bkctl.cluster.raft_apply.apply_process import LoseLog, NeedsLog
+
+            self._ask(LoseLog(self._data_dir, self._at_rest))
+            if self._ask(NeedsLog(self._read_request(tells=False))) == [True]:
+                return True
+            self.finish()
+        elif has_wal:
+            flush_logs(folder, self._source, self._is_cancelled)
+        return False
 
     def has_work(self, view: StoreSnapshot) -> bool:
-        return view.has_wal or self.place is not None
+        return view.has_wal or self.place is not None or self._may_be_lost
 
     def replay(self, folder: Path, source: Path) -> None:
-        if self.place is None:
-            flush_logs(folder, source, self._is_cancelled)
-            return
-        self.folder = folder
-        self._read(tells=False)
-        self.apply()
-        self.finish()
+        if self.begin(folder, has_wal=True):
+            self._read(tells=False)
+            self.apply()
+            self.finish()
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Replay the WAL, read the Raft log, and return the store's identity and replica statuses.
 
-        The store must have a Raft log. Before calling this, set `folder` to the directory of the
-        store snapshot that is being replayed.
+        Call this only after `begin` has returned True.
         """
         ident, *batches = self._read(tells=True)
         return ident, tuple(chain.from_iterable(batches))
@@ -116,20 +171,49 @@ class RaftReplayer(Replayer):
     def finish(self) -> None:
         """Flush all changes to SST files in the store snapshot, and stop the subprocess."""
         from bkctl.cluster.raft_apply.apply_process import Finish
+        from bkctl.cluster.raft_apply.wal_refill import stored_span
 
         self._ask(Finish())
         self._helper.close()
+        if self._options.salvages:
+            self._damage.uncertain += (
+                UncertainKeys(each.trouble, *stored_span(each.start_key, each.end_key))
+                for each in self.replica_statuses
+                if each.trouble and each.has_data
+            )
+        if self._log_damage and not any(each.trouble for each in self.replica_statuses):
+            self._damage.repairs.append(f"{self._log_damage}; no needed entry was in that part")
 
     def close(self) -> None:
         self._helper.close()
 
     def _read(self, *, tells: bool) -> list[Any]:
+        replies = self._ask(self._read_request(tells=tells))
+        if self._options.salvages:
+            from bkctl.cluster.raft_apply.apply_process import TellDamage
+
+            self._log_damage, unfilled = self._ask(TellDamage())
+            if self._gap is not None and unfilled is not None:
+                self._narrow_gap(self._gap, unfilled)
+        return replies
+
+    def _read_request(self, *, tells: bool) -> ReadLog:
         from bkctl.cluster.raft_apply.apply_process import ReadLog
 
         imports, options = self._data_dir / "import", self._options
-        return self._ask(
-            ReadLog(self.folder, self._source, imports, tells, options.salvages, options.store_id)
+        return ReadLog(
+            self.folder, self._source, imports, tells, options.salvages, options.store_id
         )
+
+    def _narrow_gap(self, gap: WalGap, unfilled: Sequence[tuple[bytes, bytes]]) -> None:
+        """Limit the uncertainty of a gap in the WAL to the key ranges that were not restored."""
+        self._damage.uncertain.remove(gap)
+        why = f"{gap.why}, and the Raft log cannot restore them for these keys"
+        self._damage.uncertain += (UncertainKeys(why, *span) for span in unfilled)
+        if not unfilled:
+            self._damage.repairs.append(
+                f"{gap.cause}; the missing writes were restored from the Raft log"
+            )
 
     def _ask(self, request: object) -> list[Any]:
         try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _MAX_ENTRIES = 4096
 _VALUES = ("", "default")
 _MAX_TS = (1 << 64) - 1
-_HARMLESS = frozenset(
+HARMLESS = frozenset(
     {
         raft_cmdpb_pb2.CompactLog,
         raft_cmdpb_pb2.ComputeHash,
@@ -61,7 +61,7 @@ def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:
         if command is None:
             continue
         if command.HasField("admin_request"):
-            if command.admin_request.cmd_type not in _HARMLESS:
+            if command.admin_request.cmd_type not in HARMLESS:
                 return 0
             continue
         if command.requests and all(map(_writes_default_cf, command.requests)):

@@ -34,14 +34,22 @@ class Replay:
     The batches of the rewrite queue must be replayed before those of the append queue.
     """
 
-    def __init__(self, keep_from: Mapping[int, int], *, keeps_compacted: bool = True) -> None:
+    def __init__(
+        self,
+        keep_from: Mapping[int, int],
+        *,
+        keeps_compacted: bool = True,
+        keep_others: int | None = None,
+    ) -> None:
         """Create an empty index of where each Region's Raft entries are in the log files.
 
         `keep_from` maps a Region ID to the first Raft index that the caller will read. If
         `keeps_compacted` is set, the entries from there on stay readable even if the log records
-        that TiKV has since compacted (discarded) them.
+        that TiKV has since compacted (discarded) them. `keep_others` is that index for the Regions
+        that are not in `keep_from`.
         """
         self._keep_from, self._keeps_compacted = keep_from, keeps_compacted
+        self._keep_others = keep_others
         self._rewritten: _Tables = {}
         self._appended: _Tables = {}
         # The batches (items, place) of atomic groups that have started but not ended.
@@ -130,7 +138,9 @@ class Replay:
 
     def _new_table(self, tables: _Tables, region_id: int) -> RegionTable:
         table = tables[region_id] = RegionTable(
-            region_id, self._keep_from.get(region_id), keeps_compacted=self._keeps_compacted
+            region_id,
+            self._keep_from.get(region_id, self._keep_others),
+            keeps_compacted=self._keeps_compacted,
         )
         return table
 

@@ -134,15 +134,23 @@ class PinnedRaftEngine:
             self._copy.reader.close()
             self._copy = None
 
-    def read(self, keep_from: Mapping[int, int]) -> RaftEngineLog:
+    @property
+    def files(self) -> tuple[LogFile, ...]:
+        """The open files, in replay order."""
+        return self._files.files
+
+    def read(self, keep_from: Mapping[int, int], *, rescues: bool = False) -> RaftEngineLog:
         """Scan all Raft Engine files, and return the Raft log that they contain.
 
         `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
         dropped. If a running store overwrites a file during the scan, the scan restarts with the
         current files, so the log reflects a later time. Raise SourceError if that keeps happening.
+
+        With `rescues`, compacted entries that are needed and still on disk are kept, including all
+        entries of the Regions that are not in `keep_from`.
         """
         for _ in range(_ATTEMPTS):
-            log = self._try_read(keep_from)
+            log = self._try_read(keep_from, rescues=rescues)
             if log is not None:
                 return log
             self._files.close()
@@ -164,13 +172,17 @@ class PinnedRaftEngine:
             self._files.close()
             raise
 
-    def _try_read(self, keep_from: Mapping[int, int]) -> RaftEngineLog | None:
+    def _try_read(self, keep_from: Mapping[int, int], *, rescues: bool) -> RaftEngineLog | None:
         """Scan the files and return the log, or None if a file was overwritten
         before it was read.
         """
         # A running store may have compacted entries that the KV store snapshot still needs. For a
         # stopped store, TiKV treats compacted entries as lost, even if they are still on disk.
-        replay = Replay(keep_from, keeps_compacted=self._copy_to is not None)
+        replay = Replay(
+            keep_from,
+            keeps_compacted=rescues or self._copy_to is not None,
+            keep_others=0 if rescues else None,
+        )
         files: list[tuple[LogFile, int]] = []
         for slot, file in enumerate(self._files.files):
             walk = Walk(

@@ -53,7 +53,8 @@ class Walk:
     """An iterator over the log batches of one Raft Engine file.
 
     The iteration sets `signature`, the value that the file's item checksums are XORed with. If the
-    file ends in an incomplete write, it also sets `torn_at` to the offset of that write.
+    file ends in an incomplete write, it also sets `torn_at` to the offset of that write. If it
+    fails, `failed_at` is the offset of the corruption.
     """
 
     def __init__(
@@ -63,17 +64,19 @@ class Walk:
         is_newest: bool,
         until: int | None = None,
         point_in_time: bool = False,
+        resumed: FileFormat | None = None,
     ) -> None:
         """Prepare to iterate over the log batches of a Raft Engine file.
 
         If `until` is set, the iteration stops at the first valid batch that starts at or after that
-        offset.
+        offset. `resumed` replaces the file's header, in order to start after corruption.
 
         Corruption normally raises CorruptionError. If both `is_newest` (the file is the last of its
         sequence) and `point_in_time` are set, corruption ends the iteration instead.
         """
         self._file, self._is_newest, self._until = file, is_newest, until
-        self._point_in_time = point_in_time
+        self._point_in_time, self._resumed = point_in_time, resumed
+        self.failed_at = 0
         self._window = b""
         self._window_at = 0
         self.signature = 0
@@ -81,7 +84,7 @@ class Walk:
         self.torn_at: int | None = None
 
     def __iter__(self) -> Iterator[FoundBatch]:
-        format_ = self._read_format()
+        format_ = self._resumed or self._read_format()
         if format_ is None:
             return
         self.signature = format_.signature(self._file.id.number)
@@ -215,6 +218,7 @@ class Walk:
     def _corruption_error(
         self, pos: int, error: CorruptionError, next_batch_offset: int | None = None
     ) -> CorruptionError:
+        self.failed_at = pos
         corruption_message = f"{self._file.path}: the Raft log is corrupt at offset {pos}: {error}"
         if next_batch_offset is None:
             return CorruptionError(corruption_message)

@@ -40,12 +40,18 @@ class RocksPlace(Struct, frozen=True):
     wal_dir: Path | None
 
 
-def find_raft_log(data_dir: Path) -> EnginePlace | RocksPlace | None:
+def find_raft_log(data_dir: Path, *, salvages: bool = False) -> EnginePlace | RocksPlace | None:
     """Return the location of the Raft log of the store in `data_dir`, or None if there is none.
 
-    Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read.
+    Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read. With
+    `salvages`, such a file is ignored, and only the default locations are searched.
     """
-    settings = _Settings(data_dir)
+    try:
+        settings = _Settings(data_dir, _read_settings(data_dir / _SETTINGS))
+    except SourceError:
+        if not salvages:
+            raise
+        settings = _Settings(data_dir, {})
     engine = next(filter(_has_engine, settings.engines()), None)
     rocks = next(filter(_has_rocksdb, settings.rocksdbs()), None)
     if engine is not None and rocks is not None:
@@ -76,25 +82,27 @@ def raft_log_at(folder: Path) -> EnginePlace | RocksPlace:
     )
 
 
+def _read_settings(path: Path) -> dict[str, object]:
+    try:
+        return toml_text.loads(path.read_text("utf-8"))
+    except FileNotFoundError:
+        return {}
+    except OSError as e:
+        raise SourceError(
+            f"{path}: TiKV's saved configuration cannot be read ({e.strerror})"
+        ) from None
+    except ValueError as e:
+        raise SourceError(
+            f"{path}: TiKV's saved configuration is not valid TOML: {' '.join(str(e).split())}"
+        ) from None
+
+
 class _Settings:
     """The path settings in a store's last_tikv.toml, if the file exists."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, settings: dict[str, object]) -> None:
         self._data_dir = data_dir
-        path = data_dir / _SETTINGS
-        self._settings: dict[str, object] = {}
-        try:
-            self._settings = toml_text.loads(path.read_text("utf-8"))
-        except FileNotFoundError:
-            pass
-        except OSError as e:
-            raise SourceError(
-                f"{path}: TiKV's saved configuration cannot be read ({e.strerror})"
-            ) from None
-        except ValueError as e:
-            raise SourceError(
-                f"{path}: TiKV's saved configuration is not valid TOML: {' '.join(str(e).split())}"
-            ) from None
+        self._settings = settings
 
     def path(self, section: str, name: str) -> Path | None:
         """Return a path from TiKV's saved configuration, or None if it is not set.
