@@ -264,7 +264,13 @@ def _open_keys(place: AtRestPlace | None) -> AtRest | None:
     from bkctl.store.encryption.dictionary import AtRest
 
     # The process that opened the store has already reported these warnings.
-    return AtRest(place.folder, place.db_dir, place.master_key, lambda message: None)
+    return AtRest(
+        place.folder,
+        place.db_dir,
+        place.master_key,
+        lambda message: None,
+        repairs=[] if place.salvages else None,
+    )
 
 
 def pin_raft_log(

@@ -86,6 +86,9 @@ class RaftReplayer(Replayer):
 
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage = view.damage
+        if view.damage.has_lost_regions:
+            # Without the applied indexes, it is unknown which entries the KV store already has.
+            self.place, self._may_be_lost = None, False
         self._may_be_lost &= "raft" in view.state.families
         if self.place is None:
             return
