@@ -92,6 +92,8 @@ class WalCopies:
                 if not self.salvages:
                     raise
                 cause = without_advice(e)
+                if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
+                    cause = f"{self._layout.db_dir}: {cause}"
             if cause:
                 copies = {log.number: db_dir / log.path.name for log in logs}
                 why = f"{cause}; the writes in the damaged part of the WAL are missing"
