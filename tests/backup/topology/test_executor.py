@@ -12,9 +12,11 @@ import sys
 import psutil
 import pytest
 
+from bkctl.backup.dask import open_stores
 from bkctl.backup.topology import executor
 from tests.backup.dask.machines import await_that
 from tests.backup.dask.stores import figures, window_options
+from tests.backup.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.docs.host import make_dead_cluster
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
@@ -168,6 +170,17 @@ def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, mo
     assert "the connection to its host was lost; continuing" in done.stderr
     local = bkctl("backup", "--db", *older, "--storage", tmp_path / "local", "--json")
     assert figures(done.document) == figures(local.document)
+
+
+def test_a_corrupt_range_is_read_from_the_other_stores(hosts, tmp_path, monkeypatch):
+    stores = make_stores(tmp_path)
+    file = corrupt(stores[0], "write", KEYS[3])
+    monkeypatch.setattr(open_stores, "spread_over_stores", lambda choices, *_: choices)
+    hosts.add(stores)
+    done = run(hosts, "backup", "--storage", tmp_path / "to", "--end-ts", END_TS, "--json")
+    assert done.code == 0, done.stderr
+    assert done.document["total_kvs"] == len(KEYS)
+    assert file.name in done.document["repairs"][0]
 
 
 def answers_without_credentials(address):
