@@ -30,6 +30,7 @@ class TikvConfig(Struct, frozen=True):
     - `data_dir`: the path under which TiKV used its data directory.
     - `master_keys`: the master key files for encryption at rest, the current one first.
     - `kms_vendor`, `kms_key`: the vendor and key ID of a master key that is held in a KMS.
+    - `kms_region`, `kms_vault`: the AWS region or the URL of the Azure key vault that has that key.
     """
 
     path: Path
@@ -38,17 +39,27 @@ class TikvConfig(Struct, frozen=True):
     master_keys: tuple[Path, ...] = ()
     kms_vendor: str = ""
     kms_key: str = ""
+    kms_region: str = ""
+    kms_vault: str = ""
 
 
-def read_tikv_config(db_dir: Path) -> TikvConfig | None:
+def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
     """Read `last_tikv.toml` from `db_dir` or its parent; return None if neither has it.
 
-    Raise SourceError if the file cannot be read.
+    Raise SourceError if the file cannot be read. If the list `repairs` is given, add a message to
+    it instead, and return None.
     """
     for folder in (db_dir.parent, db_dir):
         path = folder / NAME
         if path.exists():
-            return _parse(path)
+            try:
+                return _parse(path)
+            except SourceError:
+                if repairs is None:
+                    raise
+                message = f"{path}: the TiKV configuration cannot be read, and is ignored"
+                if message not in repairs:
+                    repairs.append(message)
     return None
 
 
@@ -77,6 +88,8 @@ def _parse(path: Path) -> TikvConfig:
         tuple(Path(name) for name in files if os.path.isabs(name)),
         _text(kms, "vendor"),
         _text(kms, "key-id"),
+        _text(kms, "region"),
+        _text(_table(kms, "azure"), "keyvault-url"),
     )
 
 
