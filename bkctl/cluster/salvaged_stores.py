@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -186,6 +187,9 @@ def _elect(
                 if (replayer := replays[number].enter_context(source.replaying())) is None:
                     raise no_raft_log(source.path)
                 replayers.append(replayer)
+        for (number, borrower), (_, lender) in permutations(enumerate(replayers), 2):
+            with _blaming(number):
+                borrower.borrow_from(lender)
         choices = Election(replayers, allow_minority=allow_minority, each=each).hold()
         for number, source in enumerate(sources):
             with _blaming(number):
