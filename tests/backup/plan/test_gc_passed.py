@@ -9,7 +9,7 @@ import pytest
 from examples.tikv_store import TikvStore
 from tests.export.exported import QUIET, export, tables_in
 from tests.export.sources.test_from_stores import REGIONS
-from tests.restore.overwrite.test_run import put_back
+from tests.restore.overwrite.test_run import put_back, write
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
@@ -38,7 +38,7 @@ def test_what_is_left_is_exported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["uncertain", "lost"])
 def test_nothing_builds_on_a_partial_backup(tmp_path: Path, kind: str) -> None:
-    with TikvStore(tmp_path / "store-1") as store:
+    with TikvStore(tmp_path / "rescued") as store:
         for key, ts in ((b"a", START_TS), (b"b", START_TS), (b"b", START_TS + 20)):
             store.must_prewrite_put(key, b"%d" % ts, key, ts)
             store.must_commit(key, ts, ts + 1)
@@ -46,7 +46,7 @@ def test_nothing_builds_on_a_partial_backup(tmp_path: Path, kind: str) -> None:
         if kind == "lost":
             store.write_record(b"d", START_TS + 1, b"P\x01")  # Its value is missing.
         store.set_regions(REGIONS)
-    at = "--db", tmp_path / "store-1", "--storage", tmp_path / "r", "--jobs", 1, *QUIET
+    at = "--db", tmp_path / "rescued", "--storage", tmp_path / "r", "--jobs", 1, *QUIET
     early: tuple[object, ...] = "--end-ts", START_TS + 10
     if kind == "uncertain":
         early += "--gc-safe-point", START_TS + 30
@@ -59,8 +59,8 @@ def test_nothing_builds_on_a_partial_backup(tmp_path: Path, kind: str) -> None:
         following = bkctl("backup", *at, "--incremental", "--name", "next", "--json")
         assert following.document["start_ts"] == 0
     with Cluster(tmp_path, stores=1, bounds=[b"b"]) as cluster:
+        write(cluster, {b"b": b"collected", b"d": b"lost"})
         before = cluster.contents()
-        assert b"b" in before or kind == "lost"
         for more in ((), ("--allow-gaps",)):
             refused = put_back(cluster, "old-partial", *more)
             assert (refused.code, "is partial" in refused.stderr) == (2, True), refused.stderr
