@@ -1,0 +1,133 @@
+"""Open one store as a rescue would, and record its identity and its corrupt or missing files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.plan.assess import open_salvaged
+from bkctl.backup.plan.assignment import assign
+from bkctl.cluster.salvaged_stores import SalvagedStores
+from bkctl.codec.tso import parse_timestamp
+from bkctl.errors import BkctlError, CancelledError, CorruptionError
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
+from bkctl.store.datadir.last_write import last_write
+from bkctl.store.datadir.layout import is_in_use
+from bkctl.store.datadir.store_ident import API_V2, StoreIdent
+from bkctl.store.open_store import Source, SourceOptions
+
+_RAW_V2 = DATA_PREFIX + b"r", DATA_PREFIX + b"s"
+
+
+class StoreCheck(Struct, frozen=True):
+    """The findings for one store.
+
+    - `options`: where the store is, as the user specified it.
+    - `written_at`: the last write to its files in Unix seconds, or 0 if unknown.
+    - `error`: why the store cannot be opened, or "" if it can.
+    - `needs_rebuild`: whether it opens only with `--recovery rebuild`.
+    - `damage`: a message for each corrupt or missing file that costs this store some data.
+    - `repairs`: a message for each such file that costs it nothing.
+    - `replicas`: the number of Region replicas that have data.
+    - `has_peers`: whether any of them has voters on other stores.
+    - `has_regions`: whether the store has Region metadata.
+    - `has_transactions`, `has_raw_pairs`: the kinds of data in the store.
+    """
+
+    options: SourceOptions
+    written_at: float
+    is_running: bool
+    error: str = ""
+    ident: StoreIdent | None = None
+    needs_rebuild: bool = False
+    damage: tuple[str, ...] = ()
+    repairs: tuple[str, ...] = ()
+    replicas: int = 0
+    is_encrypted: bool = False
+    has_peers: bool = False
+    has_regions: bool = False
+    has_transactions: bool = False
+    has_raw_pairs: bool = False
+
+    @property
+    def state(self) -> str:
+        """One of `ok`, `damaged` and `unreadable`."""
+        if self.error:
+            return "unreadable"
+        return "damaged" if self.damage or self.repairs or self.needs_rebuild else "ok"
+
+
+def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> StoreCheck:
+    """Check every file of a store; a store that cannot be opened is a finding, not an error.
+
+    The store is opened a second time only to learn whether rebuilding its MANIFEST helps.
+    """
+    seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
+    error = ""
+    for rebuilds in (False, True):
+        try:
+            with open_salvaged([replace(options, rebuilds=rebuilds)], is_cancelled) as stores:
+                return _inspect(replace(seen, needs_rebuild=rebuilds), stores, is_cancelled)
+        except CancelledError:
+            raise
+        except BkctlError as e:
+            error = str(e)
+    return replace(seen, error=error)
+
+
+def _inspect(
+    seen: StoreCheck, stores: SalvagedStores, is_cancelled: Callable[[], bool]
+) -> StoreCheck:
+    source = stores.own[0]
+    has_transactions = any(_data_bounds(source, "write"))
+    has_raw_pairs = _has_raw_pairs(source, has_transactions)
+    scope = Scope(parse_timestamp("now"), is_raw=has_raw_pairs and not has_transactions)
+    found = assign(stores, scope.of_version(source.ident.api_version), is_cancelled).stores[0]
+    damage = (*found.faults, *(each.reason for each in (*found.lost, *found.uncertain)))
+    replicas = [each for each in source.replica_statuses if each.has_data]
+    return replace(
+        seen,
+        is_running=source.is_live,
+        ident=source.ident,
+        damage=tuple(dict.fromkeys(damage)),
+        repairs=tuple(dict.fromkeys(found.repairs)),
+        replicas=len(replicas),
+        is_encrypted=source.is_encrypted,
+        has_peers=any(set(each.voters) - {source.ident.store_id} for each in replicas),
+        has_regions=source.has_region_records(),
+        has_transactions=has_transactions,
+        has_raw_pairs=has_raw_pairs,
+    )
+
+
+def _data_bounds(source: Source, family: str) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the first and last key of each file or lost range of a column family with user data."""
+    files = ((f.smallest_key, f.largest_key) for f in source.live_files() if f.family == family)
+    lost = ((each.lower, each.upper) for each in source.lost if each.family == family)
+    return (keys for keys in (*files, *lost) if keys[1] >= DATA_PREFIX and keys[0] < DATA_END)
+
+
+def _has_raw_pairs(source: Source, has_transactions: bool) -> bool:
+    if source.ident.api_version == API_V2:
+        start, end = _RAW_V2
+        return any(last >= start and first < end for first, last in _data_bounds(source, "default"))
+    if "write" not in source.families:
+        return True
+    # Both kinds share the default column family. The form of the keys tells RawKV data from the
+    # values of a transactional store that has lost its write column family.
+    return not has_transactions and any(
+        not _is_versioned(file.largest_key)
+        for file in source.live_files()
+        if file.family == "default" and file.largest_key >= DATA_PREFIX
+    )
+
+
+def _is_versioned(data_key: bytes) -> bool:
+    try:
+        split_versioned(data_key)
+    except CorruptionError:
+        return False
+    return True
