@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import affected_tables, affects_schemas
+from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
@@ -192,12 +193,13 @@ def _print_store(page: Page, store: StoreCheck) -> None:
 
 
 def _print_ranges(page: Page, heading: str, ranges: Sequence[UncoveredKeys], trial: Trial) -> None:
-    page.line(f"{heading}: {format_count(len(ranges), 'key range')}")
-    for each in ranges[:_MOST_LINES]:
-        start = shorten_middle(describe_key(each.keys.start_key, "the first key"), _KEY_WIDTH)
-        end = shorten_middle(describe_key(each.keys.end_key, "the last key"), _KEY_WIDTH)
+    joined = KeySet.of(each.keys for each in ranges).ranges
+    page.line(f"{heading}: {format_count(len(joined), 'key range')}")
+    for keys in joined[:_MOST_LINES]:
+        start = shorten_middle(describe_key(keys.start_key, "the first key"), _KEY_WIDTH)
+        end = shorten_middle(describe_key(keys.end_key, "the last key"), _KEY_WIDTH)
         page.line(f"  from {start} to {end}")
-    _print_rest(page, len(ranges))
+    _print_rest(page, len(joined))
     if tables := affected_tables(ranges, trial.names):
         page.line(f"  tables: {format_names(redaction.names(tables), _MOST_NAMES)}")
     if trial.names is not None and affects_schemas(ranges):
