@@ -27,6 +27,17 @@ _DICTIONARIES = {"file-dict", "key-dict"}
 _LDB_SETS = {"one", "restarted"}
 """RocksDB's ldb knows neither encryption nor Titan, and repairs one store, not a cluster."""
 
+_LDB_STEPS = (
+    "repair",
+    "drop_column_family lock",
+    "create_column_family lock",
+    "create_column_family write",
+)
+"""The steps after the repair make its result readable; those that are not needed just fail.
+
+The repair drops column families without SST files, and locks would block a read without Raft logs.
+"""
+
 
 class Round(Struct):
     """One line of the campaign's log. See `judge.Verdict` for `saved`, `certain` and `stale`."""
@@ -145,13 +156,13 @@ def _state(root: Path) -> dict[str, tuple[int, ...]]:
 def _repair_with_ldb(result: Round, truth: Truth, folder: Path) -> None:
     """Record the share of rows that can be read after `ldb repair` on a copy of the store."""
     db, repository = folder / "ldb" / "db", folder / "ldb-repository"
-    shutil.copytree(folder / "stores" / "tikv1" / "db", db)
-    # The repair drops column families without SST files. Adding them again fails if they exist.
-    steps = ["repair"], ["create_column_family", "lock"], ["create_column_family", "write"]
-    for step in steps:
-        ldb = ["ldb", f"--db={db}", "--ignore_unknown_options", *step]
-        run_captured(partial(os.execvp, "ldb", ldb), folder, f"ldb-{step[-1]}")
-    options = ["--raft-log", "ignore", "--region-map", "none", "--resolve-locks", "--skip-damaged"]
+    unknown = shutil.ignore_patterns("OPTIONS-*")  # ldb cannot parse the options of TiKV's RocksDB.
+    shutil.copytree(folder / "stores" / "tikv1" / "db", db, ignore=unknown)
+    for number, step in enumerate(_LDB_STEPS):
+        ldb = ["ldb", f"--db={db}", *step.split()]
+        run_captured(partial(os.execvp, "ldb", ldb), folder, f"ldb-{number}")
+    options = ["--raft-log", "ignore", "--region-map", "none", "--skip-damaged"]
+    options += ["--name", "ldb-partial"]  # With this name, missing values are skipped too.
     if not any(db.glob("*.log")):  # The repair has turned the WAL into SST files.
         (folder / "ldb" / "no-wal").mkdir()
         options += ["--wal-dir", str(folder / "ldb" / "no-wal")]
