@@ -6,12 +6,14 @@ range; with `--skip-damaged` the row is skipped instead, and listed in a separat
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from bkctl.backup.worker.uploader import PendingFile, Saver
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.export.formats.arrow import TooNarrowError
@@ -20,10 +22,12 @@ from bkctl.export.formats.time_zone import time_zone_converter
 from bkctl.export.model.file_names import file_name
 from bkctl.export.model.raw_kv import Pairs, raw_pairs
 from bkctl.export.model.row_batch import RowBatch
+from bkctl.export.model.rows_by_id import RowsById
 from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.table_boundaries import by_part
+from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
@@ -52,7 +56,8 @@ class TooNarrowColumnError(BkctlError):
     """An error raised when column values do not fit their Parquet types.
 
     The table must then be exported again with more permissive types. The message is the table ID
-    followed by the column IDs.
+    followed by the column IDs. For tables without a schema, it has the newly found fields instead
+    of column IDs, and semicolons between the tables.
     """
 
     kind = "too_narrow"
@@ -74,6 +79,7 @@ class RowFiles:
         self._files: list[PendingFile] = []
         self._rows = self._count = 0
         self._damaged: list[str] = []
+        self._new_fields: dict[int, set[int]] = {}
         self._saved_bytes = self.total_kvs = 0
 
     @property
@@ -88,12 +94,64 @@ class RowFiles:
         selected for export, such as index entries, are skipped.
         """
         for part, piece in by_part(batch):
+            if part is not None and self._tables.lacks_schema(part):
+                assert self._tables.pairs is not None
+                for segment in piece.segments:
+                    self._write_segment(self._tables.pairs, segment, long_values, part.table_id)
+                continue
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
                 continue
             for segment in piece.segments:
-                for entries, values in long_values.of(segment):
+                self._write_segment(table, segment, long_values)
+
+    def _write_segment(
+        self, table: ExportedTable, segment: EntrySegment, long_values: LongValues, by_id: int = 0
+    ) -> None:
+        """Write entries with their values. With --skip-damaged, skip those whose value is lost.
+
+        If `by_id` is set, the entries are rows of the table with that ID, which has no schema.
+        """
+        pending = [segment]
+        while pending:
+            segment, done = pending.pop(), 0
+            fetched = long_values.of(segment)
+            while done < len(segment):
+                try:
+                    entries, values = next(fetched)
+                except CorruptionError as e:
+                    rest = segment.slice(done, len(segment))
+                    row = self._skip_lost_value(table, rest, e)
+                    pending += (rest.slice(row + 1, len(rest)), rest.slice(0, row))
+                    break
+                if by_id:
+                    self._write_by_id(by_id, entries, values)
+                else:
                     self._write_entries(table, entries, values)
+                done += len(entries)
+                del values  # free them before the next values are read
+
+    def _skip_lost_value(
+        self, table: ExportedTable, entries: EntrySegment, error: CorruptionError
+    ) -> int:
+        """List the entry whose value `error` is about as skipped, and return its position.
+
+        Raise the error if it is not about one entry, or if --skip-damaged is not set.
+        """
+        if error.raw_key is None:
+            raise error
+        if not self._task.skips_damaged:
+            advised = CorruptionError(f"{error}; pass --skip-damaged to skip corrupt rows")
+            advised.raw_key = error.raw_key
+            raise advised from None
+        prefix = DATA_PREFIX + encode(error.raw_key)
+        row = bisect_left(range(len(entries)), prefix, key=entries.keys.__getitem__)
+        if row == len(entries) or not entries.keys[row].startswith(prefix):
+            raise error
+        is_row = table is not self._tables.pairs
+        name = _row_name(table, error.raw_key) if is_row else f"key {error.raw_key.hex().upper()}"
+        self._damaged.append(f"{name}: {error}")
+        return row
 
     def write_raw(self, keys: ByteStrings, values: ByteStrings) -> None:
         """Write a batch of RawKV key-value pairs."""
@@ -104,6 +162,9 @@ class RowFiles:
         self._write_rows(table, pairs)
 
     def finish(self) -> list[PendingFile]:
+        if self._new_fields:
+            found = ((table_id, *fields) for table_id, fields in self._new_fields.items())
+            raise TooNarrowColumnError(";".join(" ".join(map(str, each)) for each in found))
         self._save()
         if self._damaged:
             self._save_damaged()
@@ -116,6 +177,25 @@ class RowFiles:
 
     def discard(self) -> None:
         self._saver.discard(self._files)
+
+    def _write_by_id(self, table_id: int, entries: EntrySegment, values: ByteStrings) -> None:
+        """Write rows of a table that has no schema, or record the fields that it still lacks."""
+        raw_keys, stored = decode_raw_keys(entries.keys), _merge_values(entries, values)
+        table = self._tables.by_id.get(table_id)
+        known = frozenset[int]() if table is None else table.fields
+        rows = RowsById(raw_keys, stored, known)
+        if not rows.fields <= known:
+            self._new_fields.setdefault(table_id, set()).update(rows.fields)
+        if self._new_fields:
+            return  # The range will be repeated; reading on finds all of its fields in one pass.
+        if table is not None and len(rows):
+            self._write_rows(table, rows)
+        if rows.others:
+            assert self._tables.pairs is not None
+            others = np.array(rows.others, np.int64)
+            keys = self._task.key_format.format_keys(raw_keys.take(others))
+            commit_ts = decode_timestamps(entries.keys)[others]
+            self._write_rows(self._tables.pairs, Pairs(keys, stored.take(others), commit_ts))
 
     def _write_entries(
         self, table: ExportedTable, entries: EntrySegment, values: ByteStrings
