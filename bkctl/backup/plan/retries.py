@@ -1,12 +1,20 @@
-"""Read key ranges again from new store snapshots, after a lost host or a transaction lock."""
+"""Read key ranges again from new store snapshots, after a lost host, corruption or a lock."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.executor import ExcludesStores
 from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
 from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.model.range_progress import span_of
+from bkctl.cluster.stores import Stores
+from bkctl.errors import CorruptionError
+from bkctl.regions.check import NOT_LEADER
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.dispatcher import RunResult
@@ -29,6 +37,70 @@ def retry_on_other_hosts(
             break
         others = [each for each in result.failures if not is_of_lost_host(each.message)]
         result = joined(result, again(sorted(ranges, key=span_of)), others)
+    return result
+
+
+def retry_corrupt_ranges(result: RunResult, again: Again) -> RunResult:
+    """Pass the ranges that failed on corruption to `again`, and return `result` updated."""
+    failed = [each for each in result.failures if each.kind == CorruptionError.kind]
+    if not failed or result.cancelled:
+        return result
+    others = [each for each in result.failures if each.kind != CorruptionError.kind]
+    return joined(
+        result, again(sorted((each.backup_range for each in failed), key=span_of)), others
+    )
+
+
+def retry_without_corrupt_stores(
+    result: RunResult, stores: Stores, again: Again, context: RunContext
+) -> RunResult:
+    """Read the ranges that failed on corruption in a remote store from the other stores.
+
+    Return `result` updated. A range stays failed if the other stores have no quorum for it.
+    """
+    executor, first = context.executor, list(result.failures)
+    if not isinstance(executor, ExcludesStores) or len(stores.sources) == 1:
+        return result
+    for view, source in enumerate(stores.sources):
+        failed = [e for e in first if (e.kind, e.backup_range.view) == (CorruptionError.kind, view)]
+        if not failed or result.cancelled:
+            continue
+        with executor.without_store(source):
+            retried = again(sorted((each.backup_range for each in failed), key=span_of))
+        retried.failures = [
+            replace(each, kind=CorruptionError.kind, message=f"{failed[0].message}; {each.message}")
+            if each.kind == NOT_LEADER
+            else each
+            for each in retried.failures
+        ]
+        retried.repairs += (
+            f"{each.message}; the range was read again without this store" for each in failed
+        )
+        result = joined(result, retried, [each for each in result.failures if each not in failed])
+    return result
+
+
+def retry_on_other_replicas(
+    result: RunResult, current: Sequence[KeySet], again: Again
+) -> RunResult:
+    """Read the ranges that failed on corruption from each other store that is as current.
+
+    This gets around invalid records, which checking the files does not reveal. `current` has, by
+    store index, the keys for which the store is current. Return `result` updated.
+    """
+    for view, keys in enumerate(current):
+        failed, others = [], []
+        for each in result.failures:
+            brange = each.backup_range
+            is_here = keys.has(KeyRange(brange.raw_start_key, brange.raw_end_key))
+            if each.kind == CorruptionError.kind and is_here and brange.view != view:
+                failed.append(each)
+            else:
+                others.append(each)
+        if failed and not result.cancelled:
+            ranges = sorted((replace(each.backup_range, view=view) for each in failed), key=span_of)
+            result = joined(result, again(ranges), others)
+            result.repairs += (f"{each.message}; another replica was tried" for each in failed)
     return result
 
 
