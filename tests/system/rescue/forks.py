@@ -13,6 +13,7 @@ import select
 import signal
 import sys
 import tempfile
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +22,7 @@ from msgspec import Struct
 
 import bkctl
 from bkctl import __main__ as program
+from bkctl.process import processes
 
 TIMEOUT = 120.0
 """The seconds after which a command counts as hung."""
@@ -99,9 +101,15 @@ def run_bkctl(arguments: Sequence[str], folder: Path, label: str) -> Outcome:
         os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
         sys.argv = ["bkctl", *arguments]
         sys.modules["__main__"] = program  # A spawned worker imports the main module.
+        processes.can_fork = _has_only_python_threads
         program.main()
 
     return run_captured(run, folder, label)
+
+
+def _has_only_python_threads() -> bool:
+    """Let a command fork despite its heartbeat threads, because a spawn takes a second."""
+    return len(os.listdir("/proc/self/task")) == threading.active_count()
 
 
 def run_captured(
