@@ -116,7 +116,6 @@ class SourceOptions(Struct, frozen=True):
     - `read_limit`: the bytes per second that may be read from the store's files, or None.
     - `priority`: the CPU and I/O priority of the processes that read the store.
     - `rebuilds`: whether a lost MANIFEST is rebuilt from the SST files. It requires `salvages`.
-    - `data_key`: a file with the unwrapped key of a store whose master key is in a KMS, or None.
     """
 
     path: Path
@@ -133,7 +132,6 @@ class SourceOptions(Struct, frozen=True):
     read_limit: int | None = None
     priority: Priority = Priority.AUTO
     rebuilds: bool = False
-    data_key: Path | None = None
 
 
 class Source:
