@@ -18,7 +18,7 @@ from bkctl.sst.read.batch_decoder import decode_blocks
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.datadir.store_ident import IDENT_KEY
 from bkctl.store.format.wal_reader import Opener, read_batches
-from bkctl.store.rescue.families import family_of_record
+from bkctl.store.rescue.families import TIKV_FAMILIES, family_of_record
 from bkctl.store.titan.log_entries import puts
 
 UNREADABLE = (CorruptionError, StorageError)
@@ -26,6 +26,7 @@ UNREADABLE = (CorruptionError, StorageError)
 _FAMILY_ID, _NO_FAMILY = "rocksdb.column.family.id", (1 << 31) - 1
 _PLAIN_BYTES, _BLOCKS_AT_A_TIME = 1 << 20, 32
 _LOWEST_KEY = b"\x01"
+_STORED_IDENT_KEY = bytes([len(IDENT_KEY)]) + IDENT_KEY
 
 
 class SstFacts(Struct, frozen=True):
@@ -148,6 +149,8 @@ def survey_wals(
                 sequence = int.from_bytes(batch[:8], "little")
                 facts.first = min(sequence, facts.first or sequence)
                 facts.last = max(facts.last, sequence + int.from_bytes(batch[8:12], "little") - 1)
+                if len(facts.families) >= len(TIKV_FAMILIES) and _STORED_IDENT_KEY not in batch:
+                    continue  # Decoding is slow, and this batch can show nothing new.
                 for family_id, key, value in puts(batch):
                     if family_id not in facts.families:
                         facts.families[family_id] = family_of_record(key, value)
