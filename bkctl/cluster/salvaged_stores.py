@@ -42,7 +42,8 @@ class SalvagedStores(Stores):
     """Local stores that were opened in salvage mode.
 
     `own` lists the same stores as `sources`. The first `elected` of them took part in replica
-    selection, and the others are the last resort. `left_out` are the stores that cannot be opened.
+    selection, and the others are the last resort, the most recently written first. `left_out` are
+    the stores that cannot be opened.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ def open_salvaged_stores(
             )
             failure.left_out = tuple(left_out)
             raise failure
+        last_resort.sort(key=lambda source: source.written_at, reverse=True)
         stores = SalvagedStores(chosen, last_resort, left_out)
         check_idents([each.ident for each in stores.own if each.ident.cluster_id])
         stack.pop_all()
