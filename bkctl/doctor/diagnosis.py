@@ -3,6 +3,7 @@
     1. no rescue option; damage is repaired from other replicas, if there are any
     2. `--skip-damaged`, with `--recovery rebuild` if a store needs it
     3. the same with fewer stores, if the stores cannot be read together
+    4. `--recovery rebuild` for the keys that are still lost, if other files have rows among them
 
 A step that the store checks rule out is skipped. Every trial accepts gaps, and that option is
 dropped afterwards if there were none. `--allow-minority` changes which Raft entries are applied, so
@@ -84,9 +85,18 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
     rescue, trial = finalized[-1]
     if _missing(finalized[0][1]) == _missing(trial):
         rescue, trial = finalized[0]
-    if trial.lost and trial.report is not None and not trial.report.total_kvs:
+    notes: tuple[str, ...] = ()
+    if trial.lost and not rescue.rebuilds and any(each.has_lost_records for each in rescue.stores):
+        wider, wider_trial = _try(replace(rescue, rebuilds=True), try_out)
+        if not wider_trial.error and (more := wider_trial.total_kvs - trial.total_kvs) > 0:
+            rescue, trial = wider, wider_trial
+            notes += (
+                f"--recovery rebuild adds {more:,} keys that may be outdated or deleted; omit that "
+                "option to leave them out",
+            )
+    if trial.lost and not trial.total_kvs:
         return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
-    notes = tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
+    notes += tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
     notes += () if trial.report is None else trial.report.notes
     return Diagnosis(
         checked, replace(rescue, allows_gaps=bool(trial.uncovered)), trial, notes=notes

@@ -18,6 +18,7 @@ from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.store.datadir.store_ident import API_V2, StoreIdent
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.snapshot.damaged_files import TRANSACTION_FAMILIES
 
 _RAW_V2 = DATA_PREFIX + b"r", DATA_PREFIX + b"s"
 
@@ -29,6 +30,8 @@ class StoreCheck(Struct, frozen=True):
     - `written_at`: the last write to its files in Unix seconds, or 0 if unknown.
     - `error`: why the store cannot be opened, or "" if it can.
     - `needs_rebuild`: whether it opens only with `--recovery rebuild`.
+    - `has_lost_records`: whether write or lock records are lost, so that `--recovery rebuild` may
+      save more rows.
     - `damage`: a message for each corrupt or missing file that costs this store some data.
     - `repairs`: a message for each such file that costs it nothing.
     - `replicas`: the number of Region replicas that have data.
@@ -43,6 +46,7 @@ class StoreCheck(Struct, frozen=True):
     error: str = ""
     ident: StoreIdent | None = None
     needs_rebuild: bool = False
+    has_lost_records: bool = False
     damage: tuple[str, ...] = ()
     repairs: tuple[str, ...] = ()
     replicas: int = 0
@@ -92,6 +96,7 @@ def _inspect(
         seen,
         is_running=source.is_live,
         ident=source.ident,
+        has_lost_records=any(each.family in TRANSACTION_FAMILIES for each in source.lost),
         damage=tuple(dict.fromkeys(damage)),
         repairs=tuple(dict.fromkeys(found.repairs)),
         replicas=len(replicas),

@@ -59,6 +59,11 @@ class Trial(Struct):
         return () if self.report is None else self.report.uncovered
 
     @property
+    def total_kvs(self) -> int:
+        """The number of keys that the backup saves."""
+        return 0 if self.report is None else self.report.total_kvs
+
+    @property
     def is_complete(self) -> bool:
         """Whether the backup was finalized with every acknowledged write."""
         return not (self.error or self.lost or self.uncertain or self.uncovered or self.minority)

@@ -93,6 +93,19 @@ def test_stores_that_cannot_be_read_together_are_tried_alone() -> None:
     assert not diagnosis.is_well
 
 
+@pytest.mark.parametrize(("total_kvs", "rebuilds"), [(5, False), (6, True)])
+def test_lost_records_lead_to_a_rebuild_only_if_it_saves_more(
+    total_kvs: int, rebuilds: bool
+) -> None:
+    stores = [store(1, damage=("x",), has_lost_records=True)]
+    wider = finalized(uncertain=SOME_KEYS, total_kvs=total_kvs)
+    diagnosis, tried = run(stores, finalized(lost=SOME_KEYS), wider)
+    assert [each.rebuilds for each in tried] == [False, True]
+    assert diagnosis.rescue is not None
+    assert (diagnosis.rescue.rebuilds, diagnosis.trial.total_kvs) == (rebuilds, total_kvs)
+    assert len(diagnosis.notes) == rebuilds
+
+
 def test_a_backup_without_any_key_is_not_recommended() -> None:
     diagnosis, _ = run([store(1, damage=("x",))], finalized(lost=SOME_KEYS, total_kvs=0))
     assert (diagnosis.rescue, diagnosis.reason) == (None, "no key is readable: a block is corrupt")

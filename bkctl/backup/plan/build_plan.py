@@ -331,8 +331,8 @@ def find_refused(
 def _notes(origin: Origin, source: OpenStore) -> list[str]:
     if source.is_log_ignored:
         return [
-            "the raft log was not read (--raft-log ignore): acknowledged writes that were not "
-            "applied yet are missing"
+            "the raft log was not read (it is unusable, or --raft-log ignore is set): acknowledged "
+            "writes that were not applied yet are missing"
         ]
     if origin != "none" or not source.has_region_records():
         return []

@@ -90,8 +90,8 @@ class SourceAccess(OptionGroup, frozen=True):
             "--recovery",
             help=(
                 "What to do if the end of the store's WAL or MANIFEST is corrupt: fail (strict), "
-                "or use the records before the corruption (point-in-time). If the MANIFEST or the "
-                "raft column family is lost, rebuild reconstructs the store from its SST files; "
+                "or use the records before the corruption (point-in-time). If the MANIFEST or an "
+                "SST file is lost, rebuild reconstructs the store from the remaining files; "
                 "it requires --skip-damaged, and deleted rows can reappear."
             ),
         ),

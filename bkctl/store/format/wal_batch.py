@@ -9,6 +9,7 @@ from bkctl.errors import CorruptionError
 
 _HEADER_SIZE = 12
 _DELETIONS, _PUT, _RANGE_DELETION, _NO_OP = (4, 8), 5, 14, 13
+_DEFAULT_PUT = 1
 _WITH_FAMILY = (4, 5, 6, 8, 14, 16)
 _ONE_STRING, _TWO_STRINGS = (0, 3, 4, 7, 8), (1, 2, 5, 6, 14, 15, 16, 17)
 
@@ -28,6 +29,13 @@ def apply_batch(batch: bytes, family_id: int, records: dict[bytes, bytes]) -> No
         elif tag == _RANGE_DELETION:
             for key in [key for key in records if strings[0] <= key < strings[1]]:
                 del records[key]
+
+
+def puts(batch: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield the column family ID, key and value of each put; raise CorruptionError if malformed."""
+    for tag, family, strings in _writes(batch):
+        if tag in (_DEFAULT_PUT, _PUT):
+            yield family, strings[0], strings[1]
 
 
 def _writes(batch: bytes) -> Iterator[tuple[int, int, list[bytes]]]:

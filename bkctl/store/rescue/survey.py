@@ -17,9 +17,9 @@ from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.batch_decoder import decode_blocks
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.datadir.store_ident import IDENT_KEY
+from bkctl.store.format.wal_batch import puts
 from bkctl.store.format.wal_reader import Opener, read_batches
 from bkctl.store.rescue.families import TIKV_FAMILIES, family_of_record
-from bkctl.store.titan.log_entries import puts
 
 UNREADABLE = (CorruptionError, StorageError)
 """The errors that a corrupt file or a failing disk causes."""

@@ -4,7 +4,8 @@
     data blocks or filters corrupt                replaced by a copy (`bkctl.sst.check.salvage`)
 
 A lost record may be a deletion, or newer than the records of the same key in other files. A key
-therefore counts as lost whenever a corrupt block could have contained it.
+therefore counts as lost whenever a corrupt block could have contained it. With `--recovery
+rebuild`, the user prefers outdated rows to none, and the key counts as uncertain instead.
 """
 
 from __future__ import annotations
@@ -17,13 +18,17 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
-from bkctl.store.datadir.damage import REBUILD_OPTIONS
+from bkctl.store.datadir.damage import REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
+TRANSACTION_FAMILIES = ("write", "lock")
+"""The column families whose surviving records `--recovery rebuild` reads in a damaged key range."""
+
 _REGIONS = "raft"
+_SURVIVORS = "the records in other files are read, so rows may be missing, outdated or deleted"
 _PIECE, _PAGE = 1 << 20, 4096
 _DATA, _DATA_END = b"z", b"{"
 
@@ -79,7 +84,8 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
     """Check all files of a store snapshot, remove corrupt parts, and return the lost key ranges.
 
     If Region metadata is lost, raise CorruptionError; with `rebuilds`, record that in the
-    snapshot's `damage` instead. Raise StorageError if there is no space for the repaired copies.
+    snapshot's `damage` instead, and record lost transaction records there as uncertain keys. Raise
+    StorageError if there is no space for the repaired copies.
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
@@ -90,7 +96,11 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
             dropped.append(file)
             ends = file.smallest_key, file.largest_key + b"\0"
             found = [LostKeys(file.family, *ends, str(e))]
-        if not found or file.family != _REGIONS:
+        if rebuilds and file.family in TRANSACTION_FAMILIES:
+            snapshot.damage.uncertain += (
+                UncertainKeys(f"{each.why}; {_SURVIVORS}", each.lower, each.upper) for each in found
+            )
+        elif not found or file.family != _REGIONS:
             lost += found
         elif rebuilds:
             snapshot.damage.lose_regions(f"{found[0].why}; this file held Region metadata")

@@ -17,8 +17,6 @@ db/version_edit.cc, db/blob/blob_index.h.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 
@@ -43,7 +41,7 @@ _SHAPES = {
     16: (True, 2),
     17: (False, 2),
 }
-_BLOB_INDEXES, _VALUES = (16, 17), (1, 5)
+_BLOB_INDEXES = 16, 17
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
@@ -92,21 +90,3 @@ def _places(batch: bytes) -> list[int]:
     except (KeyError, CorruptionError):
         return places
     return places
-
-
-def puts(batch: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield the column family ID, key and value of each value in a write batch.
-
-    Stop at an entry of unknown type. Raise CorruptionError for a malformed entry.
-    """
-    pos = _HEADER_SIZE
-    while pos < len(batch) and (tag := batch[pos]) in _SHAPES:
-        has_family, count = _SHAPES[tag]
-        family_id, pos = decode_uvarint(batch, pos + 1) if has_family else (0, pos + 1)
-        strings = []
-        for _ in range(count):
-            length, start = decode_uvarint(batch, pos)
-            pos = start + length
-            strings.append(batch[start:pos])
-        if tag in _VALUES:
-            yield family_id, strings[0], strings[1]

@@ -63,6 +63,18 @@ def store(tmp_path: Path) -> Path:
     return tmp_path / "tikv"
 
 
+def test_a_rebuild_reads_the_other_files_in_the_range_of_a_lost_one(store: Path) -> None:
+    newest = max(files_of(store, "write"), key=lambda file: file.number)
+    (store / "db" / newest.name).unlink()
+    keys = newest.smallest_key, newest.largest_key + b"\0"
+    with Source(SourceOptions(store, salvages=True)) as source:
+        assert [(each.lower, each.upper) for each in source.lost] == [keys]
+        assert not source.damage.uncertain
+    with Source(rebuilding(SourceOptions(store))) as source:
+        assert not source.lost
+        assert [(each.lower, each.upper) for each in source.damage.uncertain] == [keys]
+
+
 @pytest.mark.parametrize("content", [b"", b"MANIFEST-0", b"MANIFEST-999999\n", None])
 def test_a_corrupt_current_file_is_a_repair(store: Path, content: bytes | None) -> None:
     files = set(files_of(store, "write"))
