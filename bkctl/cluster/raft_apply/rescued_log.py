@@ -72,8 +72,8 @@ class LogDoubts:
 
 def _is_behind(log: RaftLog, replica: Replica) -> bool:
     """Return whether the KV store knows of Raft entries that the log has no record of."""
-    if not replica.has_log:
-        return False
+    if not replica.has_log or replica.lacks_data:
+        return False  # a Raft snapshot is recorded in the KV store first
     state = log.raft_local_state(replica.region.id)
     last_index = 0 if state is None else state.last_index
     known = replica.apply_state.commit_index

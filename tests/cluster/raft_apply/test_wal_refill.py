@@ -1,0 +1,117 @@
+"""Fills gaps in the WAL from the Raft log, and limits what a damaged Raft log may apply."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bkctl.cluster.raft_apply.apply import ApplyProgress
+from bkctl.cluster.raft_apply.rescued_log import LogDoubts
+from bkctl.cluster.raft_apply.stored_replicas import Replicas
+from bkctl.cluster.raft_apply.wal_refill import Refill, Span
+from bkctl.cluster.raft_log.salvage import SalvagedLog
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.regions.local_state import region_state_key
+from bkctl.store.open_store import SourceOptions
+from tests.cluster.raft_apply.logged import DictLog, Logged, admin, put, region
+from tests.store.held import in_view
+from tests.support.real_stores import unpack
+
+
+class FullLog(DictLog):
+    def region_ids(self) -> list[int]:
+        return sorted(self.regions)
+
+    def last_index(self, region_id: int) -> int | None:
+        return max(self.regions[region_id][1], default=None)
+
+
+def two_regions() -> Logged:
+    store = Logged(log=FullLog())
+    store.region(region(1, b"", b"m"))
+    store.region(region(2, b"m", b""))
+    return store
+
+
+def doubts_of(store: Logged) -> LogDoubts:
+    log: Any = store.log
+    return LogDoubts(SalvagedLog(log), Replicas(store.kv, 1).at_first())
+
+
+def refill(store: Logged, before: dict[bytes, bytes]) -> list[Span]:
+    log: Any = store.log
+    return Refill(store.kv, 1, log, doubts_of(store), lambda name: None).run(before)
+
+
+def test_lost_writes_and_a_lost_split_are_restored() -> None:
+    store = two_regions()
+    before = dict(store.kv.kv["raft"])
+    split = admin("split", ([(b"t", 90, [901, 902])], True))
+    store.entries(2, put(b"n", b"old"), put(b"o", b"lost"), split, put(b"u", b"stale epoch"))
+    store.entries(90, put(b"n", b"new", version=2))
+    store.apply()
+    expected = {family: dict(records) for family, records in store.kv.kv.items()}
+    del store.kv.kv["default"][b"zo"], store.kv.kv["raft"][region_state_key(90)]
+    store.kv.put("raft", region_state_key(2), before[region_state_key(2)])
+    assert refill(store, before) == []
+    assert store.kv.kv == expected
+
+
+def test_a_region_whose_entries_cannot_all_be_repeated_is_left_unchanged() -> None:
+    store = two_regions()
+    before = dict(store.kv.kv["raft"])
+    name = "00000000-0000-0000-0000-000000000001_2"
+    ingest = {"epoch": (1, 1), "writes": [("ingest", "default", name, (1, 1), (b"n", b"o"))]}
+    store.entries(1, put(b"a", b"lost"))
+    store.entries(2, put(b"n", b"old"), ingest, put(b"n", b"new"))
+    store.region(region(1, b"", b"m"), applied=6)
+    store.region(region(2, b"m", b""), applied=8)
+    store.kv.put("default", b"zn", b"new")
+    assert refill(store, before) == [(b"zm", b"{")]
+    assert store.values() == {b"a": b"lost", b"n": b"new"}
+
+
+def test_the_keys_of_a_region_whose_record_was_lost_are_uncertain() -> None:
+    store = two_regions()
+    store.entries(2, put(b"n", b"1"))
+    del store.kv.kv["raft"][region_state_key(2)]
+    assert refill(store, dict(store.kv.kv["raft"])) == [(b"zm", b"{")]
+
+
+def test_a_log_that_is_behind_for_one_region_is_in_doubt_for_all() -> None:
+    store = two_regions()
+    store.region(region(1, b"", b"m"), applied=9)
+    store.entries(2, put(b"n", b"1"), put(b"n", b"uncommitted"), commit=6)
+    doubts, replica = doubts_of(store), Replicas(store.kv, 1).load(2)
+    assert replica is not None
+    log: Any = store.log
+    progress = ApplyProgress(replica, doubts.position(replica, log))
+    doubts.mark(progress)
+    assert progress.log_position is not None
+    assert progress.log_position.last_index == 6
+    assert "ends before entry 9 of Region 1" in str(progress.trouble)
+
+
+@pytest.mark.thorough
+def test_a_real_store_survives_a_missing_wal_file_or_a_missing_raft_log(tmp_path: Path) -> None:
+    (store,) = unpack("tidb", tmp_path)
+
+    def read() -> tuple[dict[Any, bytes], RaftSource]:
+        with RaftSource(SourceOptions(store, salvages=True)) as source:
+            found = in_view(source.db_dir, source.path)
+        return {key: value for key, value in found.items() if key[0] != "raft"}, source
+
+    expected, _ = read()
+    (store / "db/000011.log").rename(tmp_path / "wal")
+    found, source = read()
+    assert (found, source.damage.uncertain) == (expected, [])
+    assert "restored from the Raft log" in source.damage.repairs[0]
+    (tmp_path / "wal").rename(store / "db/000011.log")
+    shutil.rmtree(store / "raft-engine")
+    found, source = read()
+    assert found == expected
+    assert len(source.damage.uncertain) == len(source.replica_statuses) > 0
+    assert all(each.trouble and each.has_data for each in source.replica_statuses)
