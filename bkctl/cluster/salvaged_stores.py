@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,8 @@ class SalvagedStores(Stores):
     """Local stores that were opened in salvage mode.
 
     `own` lists the same stores as `sources`. The first `elected` of them took part in replica
-    selection, and the others are the last resort. `left_out` are the stores that cannot be opened.
+    selection, and the others are the last resort, the most recently written first. `left_out` are
+    the stores that cannot be opened.
     """
 
     def __init__(
@@ -127,6 +129,7 @@ def open_salvaged_stores(
             )
             failure.left_out = tuple(left_out)
             raise failure
+        last_resort.sort(key=lambda source: source.written_at, reverse=True)
         stores = SalvagedStores(chosen, last_resort, left_out)
         check_idents([each.ident for each in stores.own if each.ident.cluster_id])
         stack.pop_all()
@@ -186,6 +189,9 @@ def _elect(
                 if (replayer := replays[number].enter_context(source.replaying())) is None:
                     raise no_raft_log(source.path)
                 replayers.append(replayer)
+        for (number, borrower), (_, lender) in permutations(enumerate(replayers), 2):
+            with _blaming(number):
+                borrower.borrow_from(lender)
         choices = Election(replayers, allow_minority=allow_minority, each=each).hold()
         for number, source in enumerate(sources):
             with _blaming(number):
