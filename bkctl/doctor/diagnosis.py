@@ -72,7 +72,7 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
     is_intact = all(store.state == "ok" for store in checked)
     tried: list[tuple[Rescue, Trial]] = []
     for candidate in _candidates(checked):
-        rescue, trial = _try(candidate, try_out)
+        rescue, trial = _try(candidate, try_out, is_last=is_intact or candidate.skips_damaged)
         tried.append((rescue, trial))
         # If damage has cost a quorum, only --skip-damaged reports the keys that are in doubt.
         if not trial.error and (trial.is_complete or is_intact or rescue.skips_damaged):
@@ -93,10 +93,15 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
     )
 
 
-def _try(rescue: Rescue, try_out: Callable[[Rescue], Trial]) -> tuple[Rescue, Trial]:
-    """Try a backup, and add the options that a missing quorum or a running TiKV requires."""
+def _try(
+    rescue: Rescue, try_out: Callable[[Rescue], Trial], *, is_last: bool
+) -> tuple[Rescue, Trial]:
+    """Try a backup, and add the options that a missing quorum or a running TiKV requires.
+
+    `is_last` is whether an incomplete result would be accepted, so that a second trial is worth it.
+    """
     trial = try_out(rescue)
-    if trial.needs_minority and not rescue.allows_minority:
+    if is_last and trial.needs_minority and not rescue.allows_minority:
         rescue = replace(rescue, allows_minority=True)
         trial = try_out(rescue)
     if trial.is_only_locked and any(store.is_running for store in rescue.stores):

@@ -33,13 +33,15 @@ class Trial(Struct):
     - `report`: the backup's report, or None if it did not start.
     - `error`: why it was not finalized, or "" if it was.
     - `regions`: the number of Regions, or None if no replicas were selected.
-    - `minority`: the IDs of the Regions without a Raft quorum.
+    - `without_quorum`: the IDs of the Regions without a Raft quorum of undamaged replicas.
+    - `minority`: those of them that can be read nevertheless.
     - `names`: TiDB's table names, or None if the stores have no readable schemas.
     """
 
     report: Report | None = None
     error: str = ""
     regions: int | None = None
+    without_quorum: tuple[int, ...] = ()
     minority: tuple[int, ...] = ()
     names: TableNames | None = None
 
@@ -124,8 +126,10 @@ class _ObservingExecutor(LocalExecutor):
                     options, is_cancelled, chooses=chooses, allow_minority=allow_minority
                 )
             )
-            if (regions := stores.regions) is not None:
-                self.trial.regions = len(regions.region_map.regions)
+            if (regions := stores.regions) is not None and (choices := stores.choices):
+                ids = sorted(region.id for region in regions.region_map.regions)
+                self.trial.regions = len(ids)
+                self.trial.without_quorum = tuple(each for each in ids if choices[each].lacking)
                 self.trial.minority = regions.minority
             self.trial.names = _table_names(stores)
             on_error.pop_all()

@@ -31,7 +31,7 @@ from bkctl.commands.options.store import Dbs, More, SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.errors import UsageError
+from bkctl.errors import CancelledError, UsageError
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -170,4 +170,6 @@ def _examine(
         for store in stores:
             notify(f"checking the files of {store.path}")
             checks.append(check_store(store, stop.is_asked))
+            if stop.is_asked():
+                raise CancelledError(stop.signum)
         return diagnose(checks, try_out)

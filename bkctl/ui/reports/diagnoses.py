@@ -72,8 +72,8 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
     if trial.regions is not None:
         regions = {
             "total": trial.regions,
-            "with_quorum": trial.regions - len(trial.minority),
-            "without_quorum": trial.minority,
+            "with_quorum": trial.regions - len(trial.without_quorum),
+            "without_quorum": trial.without_quorum,
         }
     return {
         "status": status,
@@ -137,10 +137,10 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> Non
         _print_store(page, store)
     page.line("")
     if trial.regions is not None:
-        line = f"Regions: {trial.regions - len(trial.minority):,} with a quorum, "
-        line += f"{len(trial.minority):,} without"
-        ids = format_names(list(map(str, trial.minority)), _MOST_LINES)
-        page.line(f"{line} ({ids})" if trial.minority else line)
+        line = f"Regions: {trial.regions - len(trial.without_quorum):,} with a quorum, "
+        line += f"{len(trial.without_quorum):,} without"
+        ids = format_names(list(map(str, trial.without_quorum)), _MOST_LINES)
+        page.line(f"{line} ({ids})" if trial.without_quorum else line)
     for kind, ranges in _ranges(trial).items():
         if ranges:
             _print_ranges(page, _HEADINGS[kind], ranges, trial)

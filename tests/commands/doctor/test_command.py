@@ -66,6 +66,16 @@ def test_a_single_replica_needs_allow_minority() -> None:
 
 
 @pytest.mark.thorough
+def test_a_replica_without_its_raft_log_does_not_count_toward_the_quorum() -> None:
+    first, second = replicas(1, 2)
+    shutil.rmtree(first / "raft-engine")
+    shutil.rmtree(second / "raft-engine")
+    found = follow("--db", first, second)
+    assert (options_of(found), found["total_kvs"]) == ({"--skip-damaged"}, len(KEYS))
+    assert found["regions"] == {"total": 1, "with_quorum": 0, "without_quorum": [1]}
+
+
+@pytest.mark.thorough
 def test_a_store_that_is_left_out_does_not_shift_the_raft_directories() -> None:
     first, second = replicas(1, 2)
     shutil.move(second / "raft-engine", "log")
