@@ -14,7 +14,7 @@ from bkctl.backup.dispatch.lock_retry import LOCKED
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.plan.build_plan import may_have_schemas_in
-from bkctl.backup.plan.tidb_safe_point import _latest_pairs
+from bkctl.backup.plan.tidb_safe_point import latest_pairs
 from bkctl.cluster.stores import Stores
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.events import Listener
@@ -145,7 +145,7 @@ def _table_names(stores: Stores) -> TableNames | None:
     if not may_have_schemas_in(stores):
         return None
     try:
-        schemas = SchemaReader(partial(_latest_pairs, stores.sources))
+        schemas = SchemaReader(partial(latest_pairs, stores.sources))
         names = TableNames.of(schemas.all_tables(keep_unreadable=True))
     except CancelledError:
         raise

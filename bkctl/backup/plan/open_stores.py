@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.local_executor import LocalExecutor
-from bkctl.cluster.salvaged_stores import NoStoreError
 from bkctl.errors import CorruptionError, SourceError
 
 if TYPE_CHECKING:
@@ -83,6 +81,9 @@ def open_request(
 
 def can_repair(request: BackupRequest, executor: Executor) -> bool:
     """Return whether opening the stores again in salvage mode may get around corruption."""
+    # Imported late, because it loads NumPy.
+    from bkctl.backup.dispatch.local_executor import LocalExecutor
+
     is_salvaging = request.repairs or request.source.salvages
     return bool(request.others) and isinstance(executor, LocalExecutor) and not is_salvaging
 
@@ -91,6 +92,8 @@ def _open_or_repair(
     request: BackupRequest, executor: Executor, is_cancelled: Callable[[], bool]
 ) -> Stores:
     """Open the stores; if one of several is corrupt, open them again in salvage mode."""
+    from bkctl.cluster.salvaged_stores import NoStoreError
+
     options = (request.source, *request.others)
 
     def opened(*, repairs: bool) -> Stores:

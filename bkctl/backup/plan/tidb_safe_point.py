@@ -60,7 +60,7 @@ def stored_safe_point(stores: Stores) -> int | None:
     table = None
     # The backup itself reports corruption; what cannot be read is skipped here.
     with contextlib.suppress(CorruptionError):
-        table = _find_table(SchemaReader(partial(_latest_pairs, stores.sources)))
+        table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
     safe_points: list[int | None] = []
     for source in stores.sources:
         with contextlib.suppress(CorruptionError, SourceError):
@@ -167,7 +167,7 @@ def _data_bounds(start: bytes, end: bytes) -> tuple[bytes, bytes]:
     return DATA_PREFIX + encode(start), DATA_PREFIX + encode(end)
 
 
-def _latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes) -> Pairs:
+def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes) -> Pairs:
     """Yield (raw user key, value) for each key in [start, end), by the newest commit in any store.
 
     That is the commit of the selected replica, or of another one if no replica was selected.

@@ -33,7 +33,7 @@ keeps a service GC safe point from one nightly backup to the next.
 A backup is finalized atomically, and only if every key range succeeds and all keys are covered.
 --allow-gaps finalizes it anyway and lists the uncovered keys. If one of several stores is corrupt,
 its keys are read from other replicas. If no replica has them, --skip-damaged backs up the data that
-is still readable (docs/backups.md).
+is still readable (docs/rescue.md).
 
 If Regions split, merged or moved after the Region map was created, bkctl plans again, up to three
 times: it takes a new snapshot of a running store and reloads the map (from --pd with --region-map
