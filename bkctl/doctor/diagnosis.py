@@ -87,7 +87,7 @@ def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -
         rescue, trial = finalized[0]
     notes: tuple[str, ...] = ()
     if trial.lost and not rescue.rebuilds and any(each.has_lost_records for each in rescue.stores):
-        wider, wider_trial = _try(replace(rescue, rebuilds=True), try_out)
+        wider, wider_trial = _try(replace(rescue, rebuilds=True), try_out, is_last=True)
         if not wider_trial.error and (more := wider_trial.total_kvs - trial.total_kvs) > 0:
             rescue, trial = wider, wider_trial
             notes += (
