@@ -126,7 +126,7 @@ def run_plan(
 def _omit_undecided_keys(
     result: RunResult, job: Job, task: BackupTask, read: ReadPlan, context: RunContext
 ) -> tuple[RunResult, BackupTask]:
-    """Retry the locked ranges without the keys whose locks cannot be resolved, which are lost.
+    """Retry the locked ranges without the keys whose locks cannot be resolved; those are lost.
 
     Return the updated result, and the workers' settings that hide these keys.
     """
@@ -138,7 +138,10 @@ def _omit_undecided_keys(
     lost = [each for each in found if not known.has(each.keys)]
     hidden = known | KeySet.of(each.keys for each in lost)
     spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
-    task = replace(task, hidden=hide(spans, job.scope, job.stores, "undecided"))
+    # A checkpoint cannot list the omitted keys, so a resumed run has to find them again.
+    task = replace(
+        task, hidden=hide(spans, job.scope, job.stores, "undecided"), writes_checkpoints=False
+    )
     others = [each for each in result.failures if each.kind != LOCKED]
     again = _run(job, task, sorted(locked, key=span_of), context)
     return joined(replace(result, lost=[*result.lost, *lost]), again, others), task

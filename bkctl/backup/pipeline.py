@@ -148,13 +148,17 @@ def take_backup(
         read, claimed = _claim(job, with_store_states(job, read), notify)
         result = run_plan(job, read, claimed, context)
         if has_unreadable_keys(job, result):
-            job, abandoned = structs.replace(_as_partial(job), resumes=False), claimed.backup_dir
+            abandoned, was_resumed = claimed.backup_dir, job.resumes
+            job = structs.replace(_as_partial(job), resumes=False)
             notify(
                 f"some keys cannot be read ({result.failures[0].message}), so the backup starts "
                 f"again without them, as {job.name}"
             )
             read, claimed = _claim(job, read, notify)
-            abandoned.delete()
+            if was_resumed:  # An earlier run may have saved keys that are now unreadable.
+                notify(f"the incomplete backup {abandoned.name} is kept, and can still be resumed")
+            else:
+                abandoned.delete()
             result = run_plan(job, read, claimed, context)
         if is_clock_behind(job, result.newest_ts):
             notify(_CLOCK_IS_BEHIND)

@@ -64,7 +64,6 @@ class Job(Struct, frozen=True):
     - `reads_all`: whether an incremental backup also reads the ranges that cannot have
       changed.
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
-    - `uncertain`: keys whose rows may be missing or outdated, whatever the state of the stores.
     - `may_omit`: whether keys that turn out to be unreadable during the run are omitted.
     - `running_quorums`: for a per-store backup, the IDs of the Regions that have a quorum of
       running stores among the parts, if known.
@@ -84,7 +83,6 @@ class Job(Struct, frozen=True):
     reads_all: bool = False
     knows_gc: bool = False
     running_quorums: frozenset[int] | None = None
-    uncertain: tuple[UncoveredKeys, ...] = ()
     may_omit: bool = False
 
     @property
@@ -123,8 +121,9 @@ class ReadPlan(Struct, frozen=True):
     - `lost`: the keys that are unreadable because of corruption in the store.
     - `uncertain`: the keys that are read, but whose rows may be missing, outdated or deleted.
     - `repairs`: warnings about damage that was worked around.
-    - `moved`, `current`: for damaged stores, by store index, the keys that are read there instead
-      of from the selected replica, and the keys for which the store is current and undamaged.
+    - `moved`: by store index, the keys that are read there instead of from the selected replica.
+    - `current`: by store index, the keys for which the store is current and undamaged. Like
+      `moved`, it is empty unless the stores were opened in salvage mode.
     - `doubtful`: all lost and uncertain keys, including those that were not requested.
     """
 

@@ -51,13 +51,14 @@ class Assignment(Struct, frozen=True):
     """The store from which each key is read, and the keys that no store has intact.
 
     - `stores`: the findings for the open stores, in their order, and then for the others.
-    - `lost`, `uncertain`: the keys that remain so after all replicas are used, in key order.
+    - `lost`, `uncertain`: the keys that no replica can supply intact, in key order.
     - `with_quorum`, `without_quorum`: the IDs of the Regions with and without a Raft quorum.
     - `minority`: the Regions that would have no quorum even if the stores were undamaged.
     - `gaps`: the keys that no Region covers, although damage does not explain that.
     - `moved`: by store index, the keys that are read there instead of from the selected replica.
     - `current`: by store index, the keys for which the store is current and undamaged.
-    - `settled`: the Regions whose Raft log or quorum was damaged; their keys are accounted for.
+    - `settled`: the Regions that damage has left without a usable Raft log or a quorum. All of
+      their keys are in `lost` or `uncertain`.
     - `adopted`: the keys that no Region covers because of the damage.
     """
 
@@ -267,7 +268,7 @@ class _Assigner:
         for number, statuses in enumerate(self._statuses):
             for status in statuses.values():
                 held = keys & self._span(status) if status.has_data else NO_KEYS
-                if status.trouble:  # It is readable only where the store has marked it so.
+                if status.trouble:  # Only its keys that are marked as uncertain can be read.
                     held &= self._unsure_in[number]
                 if held:
                     found.append(((status.version, status.applied_to), number, held))

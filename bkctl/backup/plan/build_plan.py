@@ -162,7 +162,7 @@ def _raw_keys(brange: BackupRange) -> KeyRange:
 
 def _with_damage(read: ReadPlan, job: Job, regions: Regions) -> ReadPlan:
     """Return the plan with its uncertain keys, and with what was found in damaged stores."""
-    uncertain = [*job.request.uncertain, *job.uncertain]
+    uncertain = list(job.request.uncertain)
     if (found := regions.assignment) is not None:
         uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]
         read = structs.replace(

@@ -43,8 +43,8 @@ SUFFIX = "-partial"
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
 _UNDECIDED = (
-    "the key is locked by a transaction whose outcome is unknown, because no store has its primary "
-    "key intact"
+    "the key is locked by a transaction whose outcome is unknown, because no store has an intact "
+    "record of its commit or rollback"
 )
 
 
@@ -92,11 +92,16 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
     A backup can be resumed only with the same settings. This setting therefore prevents resuming if
     the set of unreadable keys has changed.
     """
+    return {"skip-damaged (a hash of the lost keys)": digest_of_keys(lost)}
+
+
+def digest_of_keys(lost: Iterable[UncoveredKeys]) -> str:
+    """Return a short hash of the boundaries of the key ranges."""
     digest = hashlib.sha256()
     for each in lost:
         for key in (each.keys.start_key, each.keys.end_key):
             digest.update(len(key).to_bytes(4, "big") + key)
-    return {"skip-damaged (a hash of the lost keys)": digest.hexdigest()[:16]}
+    return digest.hexdigest()[:16]
 
 
 def hide(lost: Iterable[Span], scope: Scope, stores: Stores, name: str = "hidden") -> Path:

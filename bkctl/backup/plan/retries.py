@@ -100,7 +100,9 @@ def retry_on_other_replicas(
         if failed and not result.cancelled:
             ranges = sorted((replace(each.backup_range, view=view) for each in failed), key=span_of)
             result = joined(result, again(ranges), others)
-            result.repairs += (f"{each.message}; another replica was tried" for each in failed)
+            result.repairs += (
+                f"{each.message}; the range was read again from another replica" for each in failed
+            )
     return result
 
 

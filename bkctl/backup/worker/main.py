@@ -176,7 +176,7 @@ def _record(
 
     `saved` lists these ranges as pairs: (index of the range in `scanned`, the range's files).
     """
-    if storage.discards:
+    if storage.discards or not task.writes_checkpoints:
         return
     finished = [
         FinishedRange(

@@ -105,6 +105,7 @@ class BackupTask(Struct, frozen=True):
     - `base`: the names of the earlier backups, oldest first, with which ranges are compared.
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
+    - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -129,6 +130,7 @@ class BackupTask(Struct, frozen=True):
     base: tuple[str, ...] = ()
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()
+    writes_checkpoints: bool = True
 
     @property
     def raw_layout(self) -> RawLayout:

@@ -20,7 +20,7 @@ from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
-from bkctl.backup.plan.damaged_store import find_corruption_losses
+from bkctl.backup.plan.damaged_store import digest_of_keys, find_corruption_losses
 from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
@@ -127,6 +127,9 @@ class StoreContents:
             "cluster_id": stores.ident.cluster_id,
             "end_ts": self.end_ts,
         }
+        if read.lost or read.uncertain:
+            # A resumed export must not keep files that were written with other keys missing.
+            self.settings["lost_keys"] = digest_of_keys((*read.lost, *read.uncertain))
 
     def size_of(self, brange: BackupRange) -> int:
         return self._estimates[brange.view].of(brange)

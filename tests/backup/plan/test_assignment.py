@@ -11,7 +11,10 @@ from rocksdict import BlockBasedOptions, Options, Rdict
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.plan.assess import assess
 from bkctl.codec.memcomparable import encode
+from bkctl.errors import StorageError
+from bkctl.export.output.destination import Destination
 from bkctl.mvcc.format.keys import split_versioned, versioned_key
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import FAMILIES
@@ -152,3 +155,50 @@ def test_only_the_locked_keys_are_lost_with_their_primary_key(tmp_path: Path) ->
     assert code == 8, stderr
     assert sum("outcome is unknown" in each["reason"] for each in report["lost"]) == len(locks)
     assert set(KEYS[6:]) <= set(dict(pairs_of(tmp_path / "repo", "x-partial")))
+
+
+def fail_to_finalize(*_: object) -> None:
+    raise StorageError("the destination is full")
+
+
+def test_a_resumed_backup_still_reports_keys_with_unresolved_locks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = b"D" + bytes([2 * len(KEYS[3])]) + KEYS[3] + b"\x19\x01"
+    locks = {("lock", b"z" + encode(KEYS[10])): lock}
+    for store in make_stores(tmp_path, locks, locks, locks):
+        corrupt(store, "write", KEYS[3])
+    with monkeypatch.context() as patch:
+        patch.setattr(BackupDir, "publish", fail_to_finalize)
+        assert "the destination is full" in backup(tmp_path, "--skip-damaged")[2]
+    code, report, stderr = backup(tmp_path, "--skip-damaged", "--resume")
+    assert code == 8, stderr
+    assert KEYS[10].hex() in [each["start_key"].lower() for each in report["lost"]]
+
+
+def test_starting_again_as_partial_keeps_a_backup_that_was_resumed(tmp_path: Path) -> None:
+    invalid = {("write", versioned_key(KEYS[3], 30)): b"P\x19"}
+    make_stores(tmp_path, invalid, invalid, invalid)
+    assert backup(tmp_path)[0] == 3
+    code, _, stderr = backup(tmp_path, "--skip-damaged", "--resume")
+    assert code == 8, stderr
+    assert (tmp_path / "repo" / "x" / "backup.lock").exists()
+
+
+def test_an_export_is_not_resumed_if_other_keys_are_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stores = make_stores(tmp_path)
+    intact = shutil.copytree(stores[0], tmp_path / "intact")
+    for store in stores:
+        corrupt(store, "write", KEYS[3])
+    command = (
+        *("export", "--db", tmp_path / "stores" / "*", "--to", tmp_path / "out", "--at", END_TS),
+        *("--format", "csv", "--jobs", 1, "--skip-damaged"),
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(Destination, "finish", fail_to_finalize)
+        assert "the destination is full" in bkctl(*command).stderr
+    shutil.copytree(intact, stores[0], dirs_exist_ok=True)
+    done = bkctl(*command, "--resume")
+    assert (done.code, "cannot resume the export" in done.stderr) == (2, True), done.stderr
