@@ -11,7 +11,7 @@ ApplyLog. Those in parentheses are used only for a rescue:
     (BorrowLog) open the files of another store's Raft log
     ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
                the status of each Region, in batches
-    (TellDamage) return the damage to the Raft log, and what is left of the gap in the WAL
+    (TellDamage) return the damage to the Raft log, and the keys that a WAL gap still affects
     ApplyLog   apply the Raft log as far as requested, and return the statuses
     Finish     flush all changes to SST files
 """
@@ -107,7 +107,7 @@ class NoteGap(Struct, frozen=True):
 
 
 class TellDamage(Struct, frozen=True):
-    """A request for two replies: `log_damage` and `unfilled` of the open log."""
+    """A request for the damage to the Raft log, and the key ranges that a WAL gap still affects."""
 
 
 class ReadLog(Struct, frozen=True):
@@ -350,13 +350,13 @@ class _OpenLog:
             assert pinned.files is not None
             self._log = pinned.files.read(keep_from)
         _check_same_store(self._log, self.ident, request.source)
-        if lenders:
-            others = [each.salvage(keep_from).log for each in lenders]
-            self._log = BorrowedLog(self._log, others, applied)
         self._locate = find_log_position if self._doubts is None else self._doubts.position
         if before_gap is not None and self._doubts is not None:
             refill = Refill(kv, self.ident.store_id, self._log, self._doubts, self._find_sst)
             self.unfilled = refill.run(before_gap)
+        if lenders:  # only after the refill, which must not use borrowed entries
+            others = [each.salvage(applied).log for each in lenders]
+            self._log = BorrowedLog(self._log, others, applied)
 
     @property
     def log_damage(self) -> str:

@@ -120,10 +120,10 @@ class RaftReplayer(Replayer):
             self._ask(BorrowLog(replace(other._pin, salvages=True)))
 
     def begin(self, folder: Path, *, has_wal: bool) -> bool:
-        """Prepare to replay into the snapshot in `folder`; return whether Raft logs are involved.
+        """Prepare to replay into the snapshot in `folder`; return whether to read a Raft log next.
 
-        They are if the store has a Raft log, or if it is being salvaged and has lost its log.
-        Otherwise, this replays the WAL, and nothing is left to do.
+        The result is True if the store has a Raft log, or if it is being salvaged and has lost its
+        log. Otherwise, this replays the WAL, and nothing is left to do.
         """
         self.folder = folder
         if self.place is not None:
@@ -185,7 +185,9 @@ class RaftReplayer(Replayer):
                 if each.trouble and each.has_data
             )
         if self._log_damage and not any(each.trouble for each in self.replica_statuses):
-            self._damage.repairs.append(f"{self._log_damage}; no needed entry was in that part")
+            self._damage.repairs.append(
+                f"{self._log_damage}; the damage affects no Raft entry that is needed"
+            )
 
     def close(self) -> None:
         self._helper.close()
@@ -211,7 +213,7 @@ class RaftReplayer(Replayer):
     def _narrow_gap(self, gap: WalGap, unfilled: Sequence[tuple[bytes, bytes]]) -> None:
         """Limit the uncertainty of a gap in the WAL to the key ranges that were not restored."""
         self._damage.uncertain.remove(gap)
-        why = f"{gap.why}, and the Raft log cannot restore them for these keys"
+        why = f"{gap.why}, and the store's Raft log cannot restore them for these keys"
         self._damage.uncertain += (UncertainKeys(why, *span) for span in unfilled)
         if not unfilled:
             self._damage.repairs.append(

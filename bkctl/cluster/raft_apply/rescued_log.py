@@ -56,12 +56,15 @@ class LogDoubts:
                 return find_log_position(replica, log)
             except CorruptionError as e:
                 self._inconsistent[region_id] = str(e).partition("; back up another")[0]
-        state, end = log.raft_local_state(region_id), applied
+        state, commit, end = log.raft_local_state(region_id), applied, applied
         if state is not None and log.term_of(region_id, applied + 1) is not None:
             last = log.last_index(region_id) or applied
-            end = last if replica.is_sole_voter else min(last, state.hard_state.commit)
-        end = max(end, applied)
-        return LogPosition(applied, commit=end, last_index=end, last_term=0, term=0)
+            commit = end = max(applied, min(last, state.hard_state.commit))
+            # Entries of an older term than the KV store knows of may have been replaced since.
+            is_current = (log.term_of(region_id, last) or 0) >= replica.apply_state.commit_term
+            if replica.is_sole_voter and is_current:
+                end = last  # not `commit`, because one of these entries may add a voter
+        return LogPosition(applied, commit=commit, last_index=end, last_term=0, term=0)
 
     def mark(self, progress: ApplyProgress) -> None:
         """Set the error of a replica whose log may be incomplete."""
@@ -85,7 +88,8 @@ def _is_behind(log: RaftLog, replica: Replica) -> bool:
 def return_unusable_entries(progress: ApplyProgress, log: BorrowedLog) -> None:
     """Clear the error of a replica that failed on a borrowed entry, and report it as lagging.
 
-    Otherwise, an ingested file that only the lender had would remove the replica from the quorum.
+    Otherwise, a replica would not count toward the quorum just because a borrowed entry ingests an
+    SST file that only the other store has.
     """
     replica, where = progress.replica, progress.log_position
     region_id, applied = replica.region.id, replica.applied
@@ -94,6 +98,8 @@ def return_unusable_entries(progress: ApplyProgress, log: BorrowedLog) -> None:
     own = log.own.raft_local_state(region_id)
     if own is None or applied >= own.last_index:
         commit, last_index, last_term = applied, applied, log.term_of(region_id, applied)
+    elif log.own.term_of(region_id, applied + 1) == log.term_of(region_id, applied + 1):
+        return  # the entry is in the store's own log too, and may have been acknowledged
     elif applied >= own.hard_state.commit:
         commit, last_index = applied, own.last_index
         last_term = log.own.term_of(region_id, last_index)

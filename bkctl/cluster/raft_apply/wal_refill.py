@@ -4,6 +4,10 @@ The logs are applied from the Regions' states before the gap. Every write sets o
 regardless of their current values, so repeating all of a Region's writes in order gives the right
 data, whichever of them survived. That holds only if the repetition gets as far as the KV store had.
 A trial run without writes therefore comes first, and only the Regions that pass it are changed.
+
+Only the store's own log is used. A Raft snapshot rewrites all of a Region's data, partly through
+the WAL, and no entry repeats that. It clears the store's own log, so the trial run fails, as it
+must. Another store's log would hide the snapshot.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from pathlib import Path
 from bkctl.cluster.raft_apply.apply import Applier, ApplyProgress
 from bkctl.cluster.raft_apply.kv import KvStore
 from bkctl.cluster.raft_apply.log_position import LogPosition
-from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
+from bkctl.cluster.raft_apply.replica import MERGING, RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft_apply.rescued_log import LogDoubts
 from bkctl.cluster.raft_apply.stored_replicas import RAFT, Replicas
 from bkctl.cluster.raft_apply.unapplied import HARMLESS
@@ -73,12 +77,16 @@ class Refill:
                 self._replicas.write(replica)
         failed = [
             _span(replica)
-            for region_id, replica in self._stored.items()
-            if replica.takes_entries and region_id not in restored
+            for replica in (*self._stored.values(), *(each.replica for each in result.values()))
+            if replica.takes_entries and replica.region.id not in restored
         ]
         if failed or not restored or self._may_lack_regions(restored):
             # The gap may have lost Region records too, so the failed ranges may be out of date.
             failed += _outside(spans)
+            # A Region that was not restored may have completed a merge and written to these keys.
+            failed += (
+                _span(each.replica) for each in result.values() if each.replica.state == MERGING
+            )
         return _joined(failed)
 
     def _with_unchanged_regions(self, before: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
@@ -118,6 +126,8 @@ class Refill:
         return (
             progress.trouble is None
             and replica.takes_entries
+            # Without a Raft state, the replica may have been removed, together with its data.
+            and self._log.raft_local_state(replica.region.id) is not None
             and (stored is None or stored.takes_entries)
             and replica.applied >= self._replicas.applied.get(replica.region.id, 0)
         )

@@ -4,24 +4,33 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from bkctl.cluster.raft_apply.apply import ApplyProgress
+from bkctl.cluster.raft_apply.apply_process import ReadLog, _OpenLog
 from bkctl.cluster.raft_apply.rescued_log import LogDoubts
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.wal_refill import Refill, Span
 from bkctl.cluster.raft_log.salvage import SalvagedLog
 from bkctl.cluster.replayed_store import RaftSource
+from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.regions.local_state import region_state_key
+from bkctl.store.datadir.store_ident import IDENT_KEY
 from bkctl.store.open_store import SourceOptions
-from tests.cluster.raft_apply.logged import DictLog, Logged, admin, put, region
+from tests.cluster.raft_apply.logged import DictLog, Logged, admin, peers, put, region
 from tests.store.held import in_view
 from tests.support.real_stores import unpack
 
 
 class FullLog(DictLog):
+    notes = ()
+
+    def store_value(self, key: object) -> None:
+        return None
+
     def region_ids(self) -> list[int]:
         return sorted(self.regions)
 
@@ -33,6 +42,7 @@ def two_regions() -> Logged:
     store = Logged(log=FullLog())
     store.region(region(1, b"", b"m"))
     store.region(region(2, b"m", b""))
+    store.entries(1)
     return store
 
 
@@ -81,9 +91,58 @@ def test_the_keys_of_a_region_whose_record_was_lost_are_uncertain() -> None:
     assert refill(store, dict(store.kv.kv["raft"])) == [(b"zm", b"{")]
 
 
+def test_a_new_region_without_a_raft_state_may_have_been_removed() -> None:
+    store = two_regions()
+    store.entries(2, admin("split", ([(b"t", 90, [901, 902])], True)))
+    assert refill(store, dict(store.kv.kv["raft"])) == [(b"zm", b"zt")]
+
+
+def test_a_merging_region_is_uncertain_if_another_region_is_not_restored() -> None:
+    store = two_regions()
+    store.region(region(1, b"", b"m", merge=(6, 6)))
+    before = dict(store.kv.kv["raft"])
+    store.region(region(2, b"m", b""), applied=9)
+    assert refill(store, before) == [(b"z", b"{")]
+
+
+def test_borrowed_entries_do_not_hide_a_raft_snapshot_in_the_gap(tmp_path: Path) -> None:
+    store, other = two_regions(), two_regions()
+    before = dict(store.kv.kv["raft"])
+    writes = [put(b"n", b"1")] * 3
+    store.entries(2, *writes)
+    del store.log.regions[2][1][6]  # the store received a Raft snapshot at this index
+    store.region(region(2, b"m", b""), applied=8)
+    other.entries(2, *writes, put(b"n", b"2"))
+    ident = raft_serverpb_pb2.StoreIdent(store_id=1)
+    store.kv.put("default", IDENT_KEY, ident.SerializeToString())
+
+    def pinned(log: Any) -> Any:
+        return SimpleNamespace(salvage=lambda keep_from: SalvagedLog(log))
+
+    request = ReadLog(tmp_path, tmp_path, tmp_path, tells=False, salvages=True)
+    opened = _OpenLog(request, store.kv, pinned(store.log), [pinned(other.log)], before)
+    assert opened.unfilled == [(b"zm", b"{")]
+
+
+@pytest.mark.parametrize(("commit_term", "last_index"), [(6, 7), (7, 6)])
+def test_a_sole_voter_uses_the_end_of_a_damaged_log_only_if_its_term_is_current(
+    commit_term: int, last_index: int
+) -> None:
+    store = two_regions()
+    store.region(region(2, b"m", b"", peers=peers(2, 1)))
+    store.entries(2, put(b"n", b"1"), put(b"n", b"2"), commit=6)
+    replica = Replicas(store.kv, 1).load(2)
+    assert replica is not None
+    replica.apply_state.commit_term = commit_term
+    log: Any = store.log
+    position = LogDoubts(SalvagedLog(log, "corrupt"), []).position(replica, log)
+    assert (position.commit, position.last_index) == (6, last_index)
+
+
 def test_a_log_that_is_behind_for_one_region_is_in_doubt_for_all() -> None:
     store = two_regions()
     store.region(region(1, b"", b"m"), applied=9)
+    del store.log.regions[1]
     store.entries(2, put(b"n", b"1"), put(b"n", b"uncommitted"), commit=6)
     doubts, replica = doubts_of(store), Replicas(store.kv, 1).load(2)
     assert replica is not None

@@ -8,10 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.cluster.raft_apply.apply import ApplyProgress
+from bkctl.cluster.raft_apply.log_position import LogPosition
+from bkctl.cluster.raft_apply.replica import Replica
+from bkctl.cluster.raft_apply.rescued_log import return_unusable_entries
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.log import RaftLog
 from bkctl.cluster.raft_log.salvage import SalvagedLog, salvage_log
+from bkctl.codec.proto import metapb_pb2
+from bkctl.errors import CorruptionError
 from tests.cluster.raft_log.logs import add, indexes, make_log
 from tests.cluster.raft_log.writer import Batch, FileWriter
 
@@ -75,6 +81,19 @@ def test_a_newer_log_replaces_an_uncommitted_entry(tmp_path: Path, salvage: Salv
     assert [entry.term for entry in log.entries(1, 6, 13)] == [5, 5, 5, 5, 6, 6, 6]
     assert log.raft_local_state(1) == other.raft_local_state(1)
     assert BorrowedLog(other, [own], {1: 9}).lender(1) is None
+
+
+@pytest.mark.parametrize(("term", "is_own"), [(5, True), (6, False)])
+def test_a_failed_entry_is_an_error_only_if_the_own_log_has_it_too(
+    tmp_path: Path, salvage: Salvage, term: int, is_own: bool
+) -> None:
+    own = log_of(salvage, tmp_path / "own", (6, 5, 5))
+    other = log_of(salvage, tmp_path / "other", (8, 2, 5), (10, 3, term))
+    replica = Replica(metapb_pb2.Region(id=1), 1, applied=9)
+    position = LogPosition(9, 11, 12, term, term)
+    progress = ApplyProgress(replica, position, trouble=CorruptionError("entry 10 failed"))
+    return_unusable_entries(progress, BorrowedLog(own, [other], {1: 9}))
+    assert (progress.trouble is not None) == is_own
 
 
 @pytest.mark.parametrize("run", [(11, 5, 6), (7, 2, 6)], ids=["starts too late", "conflicts"])
