@@ -138,6 +138,7 @@ def get(
                 resolve_keyspace_id(keyspace, of_backup=True), raw_key, b"", is_raw=is_raw
             )[0]
         answer = reader.get(raw_key)
+        _warn_if_uncertain(reader, raw_key)
         is_found = answer.state is KeyState.FOUND
         if is_found and value_only:
             sys.stdout.buffer.write(answer.value or b"")
@@ -151,6 +152,13 @@ def get(
         missing = answers.missing_line(answer, reader.backups, reader.end_ts)
         log.info(answer.state.value, missing)
         raise typer.Exit(NOT_COVERED if answer.state is KeyState.NOT_COVERED else NOT_FOUND)
+
+
+def _warn_if_uncertain(reader: ChainReader, raw_key: bytes) -> None:
+    from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+
+    for each in reader.uncertain(KeySet.of([KeyRange(raw_key, raw_key + b"\0")])):
+        log.warning("note", f"the key is uncertain, so the answer may be wrong: {each.reason}")
 
 
 def check_choice(backup: str | None, at: int | None) -> None:

@@ -61,7 +61,7 @@ Example:
 \b
 Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option; 3 the
 backup does not cover some of the keys; 5 the backup is corrupt; 8 keys are
-lost (--skip-damaged); 129/130/143 interrupted.
+lost (--skip-damaged) or uncertain; 129/130/143 interrupted.
 """
 
 Limit = Annotated[
@@ -117,9 +117,11 @@ def scan(
             log.warning("note", message)
         for each in found.lost:
             log.warning("lost", f"lost: {found.tables.describe(each)}")
+        for each in (uncertain := found.uncertain()):
+            log.warning("note", found.tables.describe(each, "uncertain keys"))
         if missing := found.not_covered():
             log.warning("not_covered", f"no backup in the chain covers keys {missing}")
-        if found.lost:
+        if found.lost or uncertain:
             raise typer.Exit(_PARTIAL)
         if missing:
             raise typer.Exit(NOT_COVERED)
@@ -167,6 +169,13 @@ class _LimitedScan:
 
         is_raw = self._reader.newest[1].is_raw_kv
         return TablesByKey({} if is_raw else TableNames.of(self._reader.tables()).tables)
+
+    def uncertain(self) -> list[Loss]:
+        """Return the scanned key ranges in which a partial backup may have wrong rows."""
+        from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+
+        end = self._end if self.next_key is None else self.next_key
+        return self._reader.uncertain(KeySet.of([KeyRange(self._start, end)]))
 
     def not_covered(self) -> KeySet:
         """Return the scanned key ranges that were not included in any backup of

@@ -224,7 +224,9 @@ def restore(
             "--skip-damaged"
         )
     cipher = encryption.cipher()
-    first, last = _window(keys, backups, backup or name, cipher, skips_damaged=skips_damaged)
+    first, last = _window(
+        keys, backups, backup or name, cipher, fetching.work_dir, skips_damaged=skips_damaged
+    )
     request = RestoreRequest(
         storage=backups.spec(cipher),
         target=Path() if pd is not None else required("--to", directory.to),
@@ -297,6 +299,7 @@ def _window(
     backups: BackupChoice,
     name: str | None,
     cipher: Cipher | None,
+    work_dir: Path | None,
     *,
     skips_damaged: bool,
 ) -> tuple[bytes, bytes]:
@@ -312,7 +315,7 @@ def _window(
 
         with backups.open(cipher) as storage:
             reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
-            with salvaging(reader) if skips_damaged else nullcontext() as salvage:
+            with salvaging(reader, work_dir) if skips_damaged else nullcontext() as salvage:
                 reader = reader if salvage is None else salvage.schema_reader()[0]
                 return keys.resolve_named_range(reader.named_keys(*keys.named))
     if keys.keyspace is None:

@@ -306,7 +306,9 @@ def export(
             stores = with_running_cluster(stores, request, pd, tls.make())
             contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
         else:
-            contents = open_chain_contents(request, backups, names, at, encryption, destination)
+            contents = open_chain_contents(
+                request, backups, names, at, encryption, destination, stop.is_asked
+            )
         with contents as found:
             naming.use(TableNames.of(found.schemas.tables))
             if dry_run:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -37,6 +37,7 @@ def open_chain_contents(
     at: int | None,
     encryption: Encryption,
     destination: Destination,
+    is_cancelled: Callable[[], bool],
 ) -> contextlib.AbstractContextManager[Contents]:
     """Return a context manager that opens the backup to export, with the backups it depends on.
 
@@ -67,6 +68,7 @@ def open_chain_contents(
         request,
         store_id=backups.store_id,
         cipher=cipher,
+        is_cancelled=is_cancelled,
     )
 
 

@@ -24,7 +24,7 @@ class Schemas(Struct, frozen=True):
 
     The other fields are for a rescue:
     - `notes`: warnings about where the schemas come from, or why there are none.
-    - `loss`: why the schemas are skipped, which makes the export partial; otherwise empty.
+    - `loss`: why some or all schemas are missing, which makes the export partial; or empty.
     - `is_locked`: a transaction has locked TiDB's meta keys, so they cannot be exported.
     - `may_lack_tables`: the data can have rows of tables that are not in `tables`.
     """

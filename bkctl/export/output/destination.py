@@ -34,6 +34,8 @@ _SETTING_LABELS = {
     "backups": "the backups",
     "cluster_id": "the cluster",
     "end_ts": "--at",
+    "lost_keys": "the checksum of the lost key ranges",
+    "rows_by_id": "the export of rows by table ID set to",
     "sha256": "backupmeta of SHA-256",
     "stores": "the stores",
 }

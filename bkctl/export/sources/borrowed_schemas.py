@@ -12,8 +12,11 @@ from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.export.loading.placement_policy import POLICIES
-from bkctl.export.model.schemas import BorrowedSchemas, read_schemas, schemas_at_end
+from bkctl.export.model.schemas import BorrowedSchemas, Schemas, read_schemas, schemas_at_end
+from bkctl.export.sources.schema_choice import describe_damaged_schemas
 from bkctl.repository.read.chain_reader import open_chain
+from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
+from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
@@ -30,6 +33,7 @@ def schemas_of_backup(
     with open_storage(spec) as storage:
         reader = open_chain(storage, name, cipher=cipher)
         schemas = replace(schemas_at_end(reader), notes=tuple(reader.all_warnings))
+        schemas = _with_damage(schemas, reader.damaged(SCHEMA_KEYS))
         origin = f"{spec} (backup {reader.backups[-1]})"
         return BorrowedSchemas(schemas, origin, reader.newest[1].cluster_id, reader.end_ts)
 
@@ -58,4 +62,14 @@ def schemas_of_stores(
             schemas = read_schemas(reader)
         with peek(POLICIES) as reader:
             schemas = replace(schemas, policies=tuple(reader.policies()))
+        if (damage := found.regions.assignment) is not None and found.regions.skips_damaged:
+            damaged = losses_within((*damage.lost, *damage.uncertain), SCHEMA_KEYS)
+            schemas = _with_damage(schemas, damaged)
         return BorrowedSchemas(schemas, str(opened.stores.path), ident.cluster_id, 0)
+
+
+def _with_damage(schemas: Schemas, damaged: list[Loss]) -> Schemas:
+    """Mark `schemas` as incomplete if any of their keys are lost or uncertain."""
+    if not damaged:
+        return schemas
+    return replace(schemas, loss=describe_damaged_schemas(f"--schemas-from: {damaged[0].reason}"))

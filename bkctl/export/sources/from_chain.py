@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
@@ -22,7 +22,7 @@ from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups, split_destination
-from bkctl.export.sources.schema_choice import choose_schemas
+from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
@@ -81,8 +81,12 @@ class ChainContents:
         with advising_skip_damaged(is_set=salvage is not None):
             read_own = Schemas if self._is_raw else partial(schemas_at_end, schema_reader)
             schemas = choose_schemas(request, read_own, meta.cluster_id, self.end_ts)
-        if lost_schemas:
+        is_own = not self._is_raw and request.borrowed is None
+        damaged_schemas = reader.damaged(SCHEMA_KEYS) if is_own and schemas.databases else []
+        if lost_schemas or damaged_schemas:
             schemas = replace(schemas, may_lack_tables=True)
+        if damaged_schemas:
+            schemas = replace(schemas, loss=describe_damaged_schemas(damaged_schemas[0].reason))
         if lost_schemas and request.tables is not None and not schemas.tables:
             raise DamagedBackupError(
                 "--filter: cannot select tables, because TiDB's schemas are lost "
@@ -107,6 +111,13 @@ class ChainContents:
         self._repairs: Repairs | None = None
         if salvage is not None:
             self._skip_damaged(salvage, keys, lost_schemas)
+        self.lost += tuple(
+            self._names.describe(each, "uncertain keys") for each in reader.uncertain(keys)
+        )
+
+    @cached_property
+    def _names(self) -> TablesByKey:
+        return TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
 
     def _skip_damaged(self, salvage: ChainSalvage, keys: KeySet, lost_schemas: list[Loss]) -> None:
         """Repair the damaged files that have `keys`, and list the keys that are lost."""
@@ -116,8 +127,7 @@ class ChainContents:
         ]
         losses += salvage.examine(keys - SCHEMA_KEYS if lost_schemas else keys)
         losses.sort(key=lambda each: each.keys.start_key)
-        tables = TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
-        self.lost = tuple(map(tables.describe, losses))
+        self.lost = tuple(map(self._names.describe, losses))
         self.notes += salvage.warnings
         self._repairs = salvage.repairs
         if losses:
@@ -203,6 +213,7 @@ def chain_contents(
     *,
     store_id: int | None = None,
     cipher: Cipher | None = None,
+    is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[ChainContents]:
     """Open a backup chain in the repository `spec`, and yield it as the source of an export.
 
@@ -213,7 +224,7 @@ def chain_contents(
         check_apart_from_backups(request.to, spec, storage)
         reader = open_chain(storage, name, at, store_id=store_id, cipher=cipher)
         with (
-            salvaging(reader, request.work_dir)
+            salvaging(reader, request.work_dir, is_cancelled)
             if request.skips_damaged
             else contextlib.nullcontext()
         ) as salvage:

@@ -44,15 +44,22 @@ def choose_schemas(
         ):
             option = "--allow-gaps" if is_gap else "--skip-damaged"
             unfiltered = "" if request.tables is None else " and without --filter"
-            e.args = (f"{e}. Or {_BORROW}, or export rows by table ID with {option}{unfiltered}",)
+            by_id = f"export rows by table ID with {option}{unfiltered}"
+            e.args = (f"{e}. You can also {_BORROW}, or {by_id}",)
             raise
         note = (
-            f"{e}. Without TiDB's schemas, rows are exported by table ID; to name them, {_BORROW}"
+            f"{e}. Without TiDB's schemas, rows are exported by table ID; to get table and column "
+            f"names, {_BORROW}"
         )
         is_locked = isinstance(e, KeyIsLockedError)
         what = "the keys with the prefix 'm', including " if is_locked else ""
         loss = f"{what}TiDB's schemas: {e}" if request.skips_damaged else ""
         return Schemas(notes=(note,), loss=loss, is_locked=is_locked)
+
+
+def describe_damaged_schemas(reason: str) -> str:
+    """Return the line of damaged-rows.txt for schemas that are partly lost or uncertain."""
+    return f"some of TiDB's schemas, so table definitions may be missing or outdated: {reason}"
 
 
 def _checked(borrowed: BorrowedSchemas, cluster_id: int, end_ts: int) -> Schemas:

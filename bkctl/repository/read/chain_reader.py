@@ -49,6 +49,7 @@ from bkctl.repository.read.backup_reader import (
     version_in_chain,
     versions_of_chain,
 )
+from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
@@ -263,6 +264,16 @@ class ChainReader:
     def is_partial(self) -> bool:
         """Whether keys are missing because the store was corrupt."""
         return self._layers[0].meta.is_partial
+
+    def uncertain(self, keys: KeySet) -> list[Loss]:
+        """Return the parts of `keys` in which a partial backup may have wrong or missing rows."""
+        report = self._layers[0].report if self.is_partial else None
+        return [] if report is None else losses_within(report.uncertain, keys)
+
+    def damaged(self, keys: KeySet) -> list[Loss]:
+        """Return the parts of `keys` that a partial backup records as lost or uncertain."""
+        report = self._layers[0].report if self.is_partial else None
+        return [] if report is None else losses_within((*report.lost, *report.uncertain), keys)
 
     def _usable_layers(self) -> list[tuple[Versions, KeySet]]:
         return list(zip(self._contents, self.coverage.usable, strict=True))

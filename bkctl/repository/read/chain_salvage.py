@@ -14,10 +14,11 @@ in a lost range of an older backup are lost only if no newer backup has a versio
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, pairwise
 from pathlib import Path
 
+from bkctl.errors import CancelledError
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
@@ -38,12 +39,14 @@ _MAX_CUTS = 1000
 class ChainSalvage:
     """Checks and repairs the files of a backup chain as their keys are needed."""
 
-    def __init__(self, reader: ChainReader, folder: Path) -> None:
+    def __init__(
+        self, reader: ChainReader, folder: Path, is_cancelled: Callable[[], bool] = lambda: False
+    ) -> None:
         """Prepare to salvage the chain of `reader`, with the repaired files in `folder`.
 
         Raise UsageError if the encryption key is missing or wrong.
         """
-        self._reader, self._chain = reader, reader.chain
+        self._reader, self._chain, self._is_cancelled = reader, reader.chain, is_cancelled
         backups = self._chain.backups
         for each in backups:
             directory = each.backup_dir
@@ -68,21 +71,30 @@ class ChainSalvage:
     def examine(self, wanted: KeySet) -> list[Loss]:
         """Check and repair the files that have `wanted` keys; return the lost ones in key order.
 
-        Raise StorageError if the storage fails.
+        Raise StorageError if the storage fails, and CancelledError if the run is interrupted.
         """
         in_older = NO_KEYS
         for number, usable in enumerate(self._usable):
             keys, unchecked = usable & wanted, self._unchecked[number]
             needed = [each for each in unchecked if keys.meets(each.main.keys)]
             self._unchecked[number] = [each for each in unchecked if not keys.meets(each.main.keys)]
-            map_concurrently(FileRepair.check, needed)
+            map_concurrently(self._check, needed)
             for each in needed:
+                self._stop_if_cancelled()
                 each.repair(in_older)
             self._repaired[number] += (each for each in needed if each.replacements)
             in_older |= usable
         if not any(self._repaired):
             return []
         return sorted(self._losses(wanted), key=lambda loss: loss.keys.start_key)
+
+    def _check(self, files: FileRepair) -> None:
+        self._stop_if_cancelled()
+        files.check()
+
+    def _stop_if_cancelled(self) -> None:
+        if self._is_cancelled():
+            raise CancelledError(0)
 
     def scan(self, start: bytes, end: bytes, lost: list[Loss]) -> Iterator[Answer]:
         """Yield the surviving keys of `[start, end)` in order, and append the others to `lost`.
@@ -157,10 +169,14 @@ class ChainSalvage:
 
 
 @contextlib.contextmanager
-def salvaging(reader: ChainReader, work_dir: Path | None = None) -> Iterator[ChainSalvage]:
-    """Yield the salvage of a chain, whose repaired files are kept in `work_dir` until the exit."""
+def salvaging(
+    reader: ChainReader,
+    work_dir: Path | None = None,
+    is_cancelled: Callable[[], bool] = lambda: False,
+) -> Iterator[ChainSalvage]:
+    """Yield a `ChainSalvage` that keeps its repaired files in `work_dir` until the block ends."""
     with PrivateFolder("bkctl-salvage-", work_dir) as folder:
-        yield ChainSalvage(reader, folder)
+        yield ChainSalvage(reader, folder, is_cancelled)
 
 
 def _not_replaced(reader: ChainReader, number: int, loss: Loss) -> Iterator[Loss]:

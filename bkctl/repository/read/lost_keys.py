@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
 from bkctl.errors import DamagedBackupError
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.tidb.tablecodec import table_prefix
 
 SKIP_DAMAGED_ADVICE = "add --skip-damaged to save the data that can still be read"
@@ -36,6 +36,11 @@ class Loss(Struct, frozen=True):
     reason: str
 
 
+def losses_within(ranges: Iterable[UncoveredKeys], keys: KeySet) -> list[Loss]:
+    """Return the parts of `ranges` that are among `keys`, each with its reason."""
+    return [Loss(part, each.reason) for each in ranges for part in keys.within(each.keys).ranges]
+
+
 class TablesByKey:
     """Finds the TiDB tables that have keys in a key range."""
 
@@ -52,12 +57,12 @@ class TablesByKey:
         last = bisect_left(self._starts, keys.end_key) if keys.end_key else len(self._starts)
         return list(dict.fromkeys(self._names[first:last]))
 
-    def describe(self, loss: Loss) -> str:
-        """Return a line with the tables, the hexadecimal bounds and the reason of a loss."""
+    def describe(self, loss: Loss, what: str = "keys") -> str:
+        """Return a line with the tables, `what`, the bounds and the reason of a loss."""
         start, end = loss.keys.start_key.hex().upper(), loss.keys.end_key.hex().upper()
         names = self.of(loss.keys)
         shown = ", ".join(names[:_MAX_NAMES])
         if len(names) > _MAX_NAMES:
             shown += f" and {len(names) - _MAX_NAMES:,} more"
         prefix = f"{'table' if len(names) == 1 else 'tables'} {shown}: " if names else ""
-        return f"{prefix}keys [{start}, {end}): {loss.reason}"
+        return f"{prefix}{what} [{start}, {end}): {loss.reason}"

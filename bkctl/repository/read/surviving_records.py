@@ -113,7 +113,11 @@ class SurvivingRecords:
             except (CorruptionError, StorageError):
                 yield from self._without_index(reader, expected)
                 return
-            if self._file.size not in (0, reader.size) or not (damage or sst.footer.flaws):
+            is_valid = not (damage or sst.footer.flaws)
+            # A file that now matches backupmeta had only a temporary read error.
+            if self._file.size not in (0, reader.size) or (
+                is_valid and describe_damage(self._backup_dir, self._file, cipher)
+            ):
                 yield f"{self._damage}; it is a valid SST file, but not the one that was backed up"
                 return
             corrupt = {block.handle: block.what for block in damage.blocks}

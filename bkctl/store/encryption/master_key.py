@@ -11,6 +11,7 @@ Keys never appear in errors or in a repr.
 
 from __future__ import annotations
 
+import re
 import stat
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -71,7 +72,18 @@ def _read_file(path: Path, what: str) -> tuple[bytes, int]:
     try:
         return read_small(path, _MAX_FILE), path.stat().st_mode
     except OSError as e:
+        if _looks_like_key(str(path)):
+            raise SourceError(
+                f"the {what} file cannot be read ({e.strerror}); its name looks like a key, so "
+                "it is not shown. Save the key in a file, and specify that file"
+            ) from None
         raise SourceError(f"{path}: the {what} cannot be read ({e.strerror})") from None
+
+
+def _looks_like_key(name: str) -> bool:
+    """Return whether a file name is a key in hexadecimal, or in Base64 with its padding."""
+    # A path drops repeated slashes, so the Base64 form can be shorter than 44 characters.
+    return re.fullmatch(r"(0x)?[0-9a-fA-F]{64}|[\w+/-]{32,43}=", name) is not None
 
 
 def _check_mode(path: Path, mode: int, what: str, warn: Warn) -> None:

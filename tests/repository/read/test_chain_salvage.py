@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bkctl.errors import CancelledError
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -184,3 +185,19 @@ def test_a_lost_range_is_described_with_its_tables() -> None:
     assert tables.of(replace(keys, end_key=b"")) == ["shop.a", "shop.b", "shop.c"]
     assert tables.of(KeyRange(b"m", b"n")) == []
     assert tables.describe(Loss(keys, "why")).startswith("tables shop.a, shop.b: keys [74")
+
+
+def test_a_temporary_read_error_loses_nothing(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chain.add({1: 10, 2: 300})
+    monkeypatch.setattr("bkctl.repository.read.file_repair.describe_damage", lambda *_: "timeout")
+    assert chain.salvage() == (chain.rows, [])
+
+
+def test_an_interrupt_stops_the_salvage(chain: Chain) -> None:
+    chain.add({1: 10})
+    with LocalStorage(chain.path / "repo") as storage:
+        reader = ChainReader(load_chain(storage, chain.names))
+        with salvaging(reader, chain.path, lambda: True) as salvage, pytest.raises(CancelledError):
+            salvage.examine(ALL_KEYS)

@@ -11,6 +11,7 @@ from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.options.store import SourceAccess
 from bkctl.errors import SourceError
 from bkctl.store.encryption.kms import parse_data_key
+from bkctl.store.encryption.master_key import read_data_key
 from tests.store.at_rest import KEY_ID, EncryptedStore
 from tests.store.encryption.test_key_dict import configure, keys_of
 
@@ -72,3 +73,10 @@ def test_each_store_finds_its_key_in_any_order(tmp_path: Path) -> None:
         keys_of(store, options.master_key).cipher(KEY_ID, pb.AES256_CTR, "f")
     with pytest.raises(SourceError, match="no specified key file has its data key"):
         keys_of(stores[0], tmp_path / "b.key").cipher(KEY_ID, pb.AES256_CTR, "f")
+
+
+@pytest.mark.parametrize("text", [KEY.hex(), base64.b64encode(KEY).decode()])
+def test_a_key_in_place_of_its_file_is_not_shown(text: str) -> None:
+    with pytest.raises(SourceError, match="looks like a key") as raised:
+        read_data_key(Path(text), print)
+    assert text[:12] not in str(raised.value)
