@@ -30,7 +30,7 @@ def test_uncertain_keys_are_reported(tmp_path: Path) -> None:
     scanned = bkctl("scan", "a-partial", *storage)
     assert (scanned.code, "uncertain keys" in scanned.stderr) == (8, True)
 
-    got = bkctl("get", "shop.orders_r_1", "a-partial", *storage)
+    got = bkctl("get", "shop.orders_r1", "a-partial", *storage)
     assert "the key is uncertain" in got.stderr
 
     out, only = tmp_path / "out", ("--filter", "shop.*", "--jobs", 1)
