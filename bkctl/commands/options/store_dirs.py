@@ -49,6 +49,8 @@ def _in_order(
     option: str, values: Sequence[Path], name: str, stores: Sequence[Path], is_ordered: bool
 ) -> Sequence[Path]:
     by_name = f"name the store of each directory, as in {option} {stores[0]}=DIR"
+    if len(stores) == 1:
+        values = values[-1:]  # As with other options, a later value overrides an earlier one.
     if len(values) > len(stores):
         raise UsageError(
             f"{option} is specified {len(values)} times, but a store has only one such directory "

@@ -29,6 +29,7 @@ def assigned(stores: str, values: str) -> list[str]:
     ("stores", "values", "expected"),
     [
         ("s/a", "one", ["one"]),
+        ("s/a", "one two", ["two"]),
         ("s/a", "x=y", ["x=y"]),
         ("s/b s/a", "one two", ["one", "two"]),
         ("s/*", "s/b/=two", ["", "two"]),
@@ -43,7 +44,7 @@ def test_directories_go_to_their_stores(stores: str, values: str, expected: list
     ("stores", "values", "message"),
     [
         ("s/a s/b", "one", "repeat it for each store"),
-        ("s/a", "one two", "remove the extra ones"),
+        ("s/a s/b", "one two three", "remove the extra ones"),
         ("s/*", "one two", "no explicit order"),
         ("s/a s/b", "one one", "for several stores"),
         ("s/a s/b", "one b=two", "cannot be mixed"),
