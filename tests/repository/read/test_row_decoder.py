@@ -86,7 +86,7 @@ def test_among_very_many_schemas_a_table_is_found_by_its_name(
     assert reader.table(table_id) is not None
     assert names.key("test.plain") == row_key(table_id, b"")[:9]
     # Databases that are few are looked into for an id.
-    other = open_chain(reader._chain._storage, reader.backups[0])
+    other = open_chain(reader.chain._storage, reader.backups[0])
     assert other.table(table_id) is not None
     monkeypatch.setattr(chain_tables, "_MAX_DATABASES", 0)
     (answer,) = other.scan(row_key(20, number(1)), row_key(20, number(2)))
