@@ -43,7 +43,9 @@ def test_a_file_on_which_rocksdb_crashes_is_named(
     assert ended.returncode == 5, ended.stderr
     assert "b/write.sst: " in ended.stdout
     assert "rocksdb.properties" in ended.stdout
-    assert ended.stderr == ""
+    assert ended.stderr == (
+        "bkctl: the backup is corrupt; add --skip-damaged to save the data that can still be read\n"
+    )
     assert sorted(path.name for path in tmp_path.iterdir()) == ["repo"]
 
 
