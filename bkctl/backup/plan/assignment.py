@@ -3,7 +3,8 @@
     1. a replica that is as current as the selected one, and undamaged at that key
     2. any other replica that can be read there, the newest first        the key is uncertain
     3. a store without a Raft log or Region records                      the key is uncertain
-    4. none                                                              the key is lost
+    4. what a store has left where it has lost records                   the key is uncertain
+    5. none                                                              the key is lost
 
 A Region that has no Raft quorum because of the damage has no replica of the first kind.
 """
@@ -17,7 +18,12 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.backup.model.key_coverage import disjoint_lost_keys
-from bkctl.backup.plan.store_losses import find_losses, find_uncertain, touched_keys
+from bkctl.backup.plan.store_losses import (
+    find_losses,
+    find_uncertain,
+    incomplete_keys,
+    touched_keys,
+)
 from bkctl.errors import CorruptionError
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
@@ -113,6 +119,7 @@ class _Assigner:
         self._lost_in = [_keys_of(each.lost) for each in self._findings]
         self._unsure_in = [_keys_of(each.uncertain) for each in self._findings]
         self._touched_in = [touched_keys(scope, source) for source in stores.own]
+        self._incomplete_in = [incomplete_keys(scope, source) for source in stores.own]
         self._statuses = [
             {status.region_id: status for status in source.replica_statuses}
             for source in stores.own[: stores.elected]
@@ -249,7 +256,9 @@ class _Assigner:
             e for n in current for e in (*self._findings[n].lost, *self._findings[n].uncertain)
         ]
         fallback = [UncoveredKeys(KeyRange(b"", b""), 0, doubt or "no replica can be read")]
-        for number, held in (*((n, keys) for n in current), *self._other_replicas(keys, region_id)):
+        replicas = [*((n, keys) for n in current), *self._other_replicas(keys, region_id)]
+        whole = [(n, _minus(held, self._incomplete_in[n])) for n, held in replicas]
+        for number, held in (*whole, *replicas):
             if taken := take(number, _minus(held, self._lost_in[number])):
                 own = self._findings[number].uncertain
                 path = self._stores.own[number].path

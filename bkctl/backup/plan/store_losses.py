@@ -26,6 +26,12 @@ def find_uncertain(scope: Scope, source: Source) -> tuple[UncoveredKeys, ...]:
     return tuple(_as_raw(source.damage.uncertain, scope))
 
 
+def incomplete_keys(scope: Scope, source: Source) -> KeySet:
+    """Return the uncertain keys of which a store is known to have lost records."""
+    found = (each for each in source.damage.uncertain if each.has_lost_records)
+    return KeySet.of(each.keys for each in _as_raw(found, scope))
+
+
 def touched_keys(scope: Scope, source: Source) -> KeySet:
     """Return the keys of which a store may have lost any record, even an outdated value."""
     return KeySet.of(each.keys for each in _as_raw(source.lost, scope))

@@ -14,12 +14,13 @@ class UncertainKeys(Struct, frozen=True):
     """A key range that can be read, but whose rows may be missing, outdated or already deleted.
 
     `lower` and `upper` are the range `[lower, upper)`, in the form that RocksDB stores. `why` names
-    the corrupt file and the consequence.
+    the corrupt file and the consequence. `has_lost_records` is set if records are known to be gone.
     """
 
     why: str
     lower: bytes = DATA_START
     upper: bytes = DATA_END
+    has_lost_records: bool = False
 
 
 class DamageLog:

@@ -98,7 +98,10 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
             found = [LostKeys(file.family, *ends, str(e))]
         if rebuilds and file.family in TRANSACTION_FAMILIES:
             snapshot.damage.uncertain += (
-                UncertainKeys(f"{each.why}; {_SURVIVORS}", each.lower, each.upper) for each in found
+                UncertainKeys(
+                    f"{each.why}; {_SURVIVORS}", each.lower, each.upper, has_lost_records=True
+                )
+                for each in found
             )
         elif not found or file.family != _REGIONS:
             lost += found

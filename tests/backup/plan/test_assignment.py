@@ -90,6 +90,16 @@ def test_replicas_damaged_in_different_places_give_a_complete_backup(tmp_path: P
     assert all(str(file) in stderr and str(file) in str(report["repairs"]) for file in files)
 
 
+def test_a_store_with_lost_records_is_the_last_choice_of_a_rebuild(tmp_path: Path) -> None:
+    first, *others = make_stores(tmp_path)
+    corrupt(first, "write", KEYS[3])
+    for store in others:
+        shutil.rmtree(store / "raft-engine")
+    code, report, stderr = backup(tmp_path, "--skip-damaged", "--recovery", "rebuild")
+    assert (code, bool(report["uncertain"])) == (8, True), stderr
+    assert report["total_kvs"] == len(ROWS)
+
+
 def test_an_export_is_repaired_too(tmp_path: Path) -> None:
     first, _, _ = make_stores(tmp_path)
     corrupt(first, "write", KEYS[3])
