@@ -7,7 +7,7 @@ from bkctl.regions.plan import Plan
 
 
 def describe_incremental(plan: Plan, base: Base) -> tuple[str, ...]:
-    """Return notes that say how many ranges are compared, read by timestamp or taken in full."""
+    """Return notes that say how many ranges are compared, read by timestamp or read in full."""
     if not base.start_ts:
         return ()
     ranges = (*plan.ranges, *plan.unchanged)

@@ -174,9 +174,9 @@ def check_choice(backup: str | None, at: int | None) -> None:
 
 
 def warn(reader: ChainReader) -> None:
-    """Warn about the backups that `reader` passed over when it chose which backup to read.
+    """Warn about the backups that `reader` skipped when it chose which backup to read.
 
-    A backup is passed over if it is corrupt or covers different data than the chosen one.
+    A backup is skipped if it is corrupt or covers different data than the chosen one.
     """
     warn_of_skipped(reader.passed_over, reader.warnings)
 

@@ -68,7 +68,7 @@ def numbered(folder: Path, pattern: str) -> dict[int, Path]:
 
 
 def survey_sst(path: Path, opened: Opener, check_cancelled: Callable[[], None]) -> SstFacts:
-    """Read an entire SST file and describe it; corrupt data blocks are passed over.
+    """Read an entire SST file and describe it; corrupt data blocks are skipped.
 
     Raise CorruptionError or StorageError if its footer, properties or index cannot be read.
     """
