@@ -76,9 +76,7 @@ class SalvagedStores(Stores):
 
 
 class NoStoreError(CorruptionError):
-    """None of several stores can be opened; `left_out` has the reason for each."""
-
-    left_out: tuple[LeftOut, ...] = ()
+    """None of several stores can be opened."""
 
 
 class _UnelectableError(Exception):
@@ -124,11 +122,9 @@ def open_salvaged_stores(
             except _UNREADABLE:
                 left_out.append(LeftOut(each.path, str(error)))
         if not (chosen.sources or last_resort):
-            failure = NoStoreError(
+            raise NoStoreError(
                 f"none of the {len(options)} stores can be opened: {left_out[0].error}"
             )
-            failure.left_out = tuple(left_out)
-            raise failure
         last_resort.sort(key=lambda source: source.written_at, reverse=True)
         stores = SalvagedStores(chosen, last_resort, left_out)
         check_idents([each.ident for each in stores.own if each.ident.cluster_id])

@@ -1,4 +1,4 @@
-"""Determine what can be saved from damaged stores, without backing them up."""
+"""Open damaged stores to inspect them, without backing them up."""
 
 from __future__ import annotations
 
@@ -7,16 +7,10 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.local_executor import check_store
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.assignment import Assignment, StoreFindings, assign
 from bkctl.cluster.salvaged_stores import (
-    LeftOut,
-    NoStoreError,
     SalvagedStores,
     open_salvaged_stores,
 )
-from bkctl.errors import CorruptionError, SourceError
-from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
 from bkctl.store.open_store import SourceOptions
 
 
@@ -28,19 +22,3 @@ def open_salvaged(
     return open_salvaged_stores(
         salvaging, is_cancelled, check_store, chooses=True, allow_minority=False
     )
-
-
-def assess(
-    options: Sequence[SourceOptions], scope: Scope, is_cancelled: Callable[[], bool] = lambda: False
-) -> Assignment:
-    """Return the damage in each store, and the keys that no replica has intact."""
-    try:
-        stores = open_salvaged(options, is_cancelled)
-    except (CorruptionError, SourceError) as e:
-        failed = e.left_out if isinstance(e, NoStoreError) else (LeftOut(options[0].path, str(e)),)
-        return Assignment(
-            tuple(StoreFindings(each.path, error=each.error) for each in failed),
-            lost=(UncoveredKeys(KeyRange(b"", b""), 0, str(e)),),
-        )
-    with stores:
-        return assign(stores, scope.checked_of(stores.ident.api_version, stores.path), is_cancelled)

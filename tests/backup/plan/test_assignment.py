@@ -9,7 +9,8 @@ import pytest
 from rocksdict import BlockBasedOptions, Options, Rdict
 
 from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.assess import assess
+from bkctl.backup.plan.assess import open_salvaged
+from bkctl.backup.plan.assignment import assign
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import StorageError
 from bkctl.export.output.destination import Destination
@@ -130,7 +131,8 @@ def test_damage_that_takes_the_quorum_away_makes_keys_uncertain(tmp_path: Path) 
     for store in stores[:2]:
         for path in (store / "db").glob("MANIFEST-*"):
             path.write_bytes(b"")
-    found = assess([SourceOptions(each) for each in stores], Scope(END_TS), lambda: False)
+    with open_salvaged([SourceOptions(each) for each in stores]) as opened:
+        found = assign(opened, Scope(END_TS), lambda: False)
     assert (found.without_quorum, found.minority, found.lost) == ((2,), (), ())
     assert backup(tmp_path)[0] == 3
     code, report, stderr = backup(tmp_path, "--skip-damaged")
