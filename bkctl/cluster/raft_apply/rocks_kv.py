@@ -6,6 +6,7 @@ are flushed to SST files at the end. Importing this module loads RocksDB.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -181,7 +182,10 @@ class RocksKv:
                 f"{self._db_dir}: no space left for temporary files; set --work-dir or TMPDIR to "
                 "a directory with more free space"
             )
-        return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
+        return CorruptionError(
+            f"{self._source}: the WAL or the Raft log cannot be applied: {text}; to see what can "
+            f"be saved, run bkctl doctor --db {shlex.quote(str(self._source))}"
+        )
 
 
 def _options(*, is_direct: bool = False) -> Options:
