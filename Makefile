@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough soak check format lint types imports bench bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough soak cluster-test check format lint types imports bench bench-docs reference rescue proto clean
 .DEFAULT_GOAL := check
 
 $(STAMP): pyproject.toml
@@ -26,14 +26,18 @@ demo: $(STAMP)  ## back up a sample store, read a row and export a table
 
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
 test: $(STAMP)  ## run the quick tests (about three minutes)
-	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not thorough"
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not thorough and not cluster"
 
 # These tests spend much of their time waiting, so four run at once on any machine.
 thorough: $(STAMP)  ## run the slower tests: complete backups, clusters and cloud emulators
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m thorough -n 4
 
 soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
-	BKCTL_SOAK=1 $(BIN)/pytest
+	BKCTL_SOAK=1 $(BIN)/pytest -m "not cluster"
+
+# BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
+cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
+	$(BIN)/pytest tests/integration -n 0 -vv -rsf
 
 check: format lint types imports test thorough  ## run everything that CI runs
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.export.mariadb import Server
-from tests.export.tidb_server import require_program
+from tests.integration.programs import Release
 from tests.support.oracles import ROOT
 
 SCRIPT, BY_HAND, LIGHTNING = "With the mysql client", "One table by hand", "With TiDB Lightning"
@@ -37,7 +37,7 @@ def run(commands: str, export: Path, server: Server, code: int = 0) -> str:
     programs = {"mysql": [client, "--no-defaults"]}
     if "tidb-lightning" in commands:
         # The default checkpoint file is shared by all runs on a machine.
-        lightning = str(require_program("tidb-lightning"))
+        lightning = str(Release().program("tidb-lightning"))
         programs["tidb-lightning"] = [lightning, "--enable-checkpoint=false"]
     places = {
         "/srv/saved": shlex.quote(str(export)),

@@ -9,24 +9,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from tests.export.mariadb import TIME_ZONE, Server, connected
+from tests.integration.programs import Release
 from tests.storage.servers import free_port
-
-
-def require_program(name: str) -> Path:
-    """Return the path of one of TiDB's programs; skip the test if it is not available."""
-    directory = os.environ.get("BKCTL_CLUSTER_BIN")
-    if not directory or not Path(directory, name).is_file():
-        pytest.skip(f"BKCTL_CLUSTER_BIN does not name a directory with {name}")
-    return Path(directory, name)
 
 
 @contextmanager
 def running_tidb() -> Iterator[Server]:
     """Start a server that is not on UTC, and stop it at the end of the block."""
-    program = require_program("tidb-server")
+    program = Release().program("tidb-server")
     with tempfile.TemporaryDirectory(prefix="bkctl-tidb-") as directory:
         port, status_port, log = free_port(), free_port(), Path(directory, "log")
         options = [

@@ -1,0 +1,244 @@
+"""Start, kill and restart a real PD, TiKV stores and TiDB on loopback."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import resource
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+import pymysql
+
+from tests.integration.programs import Release
+from tests.integration.sql import Session
+from tests.storage.servers import free_port
+
+_PATIENCE = 600
+_POLL_INTERVAL = 0.2
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What differs between the clusters. All of them have small memtables and Regions."""
+
+    stores: int = 1
+    titan: bool = False
+    encrypted: bool = False
+    raft_engine: bool = True
+
+
+class Cluster:
+    """A context manager that keeps data and logs under `home`, and kills its servers at the end."""
+
+    def __init__(self, home: Path, release: Release, settings: Settings) -> None:
+        for name in ("pd-server", "tikv-server", "tidb-server"):
+            release.program(name)
+        self.home, self.release, self.settings = home, release, settings
+        self.store_names = [f"tikv{number}" for number in range(1, settings.stores + 1)]
+        self.stores = [home / name for name in self.store_names]
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        names = ["pd", "tidb", *self.store_names]
+        ports: set[int] = set()
+        while len(ports) < 2 * len(names):
+            ports.add(free_port())
+        self._ports = {name: ports.pop() for name in names}
+        self._second_ports = {name: ports.pop() for name in names}
+        home.mkdir(parents=True, exist_ok=True)
+        (home / "master.key").write_text(os.urandom(32).hex() + "\n")
+
+    def __enter__(self) -> Cluster:
+        # TiKV does not start with a low limit of open files.
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.kill()
+
+    def address(self, name: str) -> str:
+        return f"127.0.0.1:{self._ports[name]}"
+
+    @property
+    def pd(self) -> str:
+        return self.address("pd")
+
+    @property
+    def tidb(self) -> str:
+        return self.address("tidb")
+
+    @property
+    def db_options(self) -> list[object]:
+        return [word for store in self.stores for word in ("--db", store)]
+
+    def sql(self) -> Session:
+        return Session(self._ports["tidb"])
+
+    def start(self, *, tidb: bool = True) -> None:
+        """Start the servers that are not running, and wait until they answer."""
+        if "pd" not in self._processes:
+            self._spawn("pd", "pd-server", self._pd_config())
+            self.wait_for("PD's leader", lambda: self.ask_pd("leader"))
+        for name in self.store_names:
+            if name not in self._processes:
+                self._spawn(name, "tikv-server", self._tikv_config(name))
+        for name in self.store_names:
+            self.wait_for(name, lambda name=name: _get(self._second_ports[name], "/status") == b"")
+        self.wait_for("all replicas of all Regions", self._is_replicated)
+        if tidb and "tidb" not in self._processes:
+            self._spawn("tidb", "tidb-server", self._tidb_config())
+        if tidb:
+            self.wait_for("TiDB", self._answers_sql)
+
+    def kill(self, names: Iterable[str] | None = None, how: int = signal.SIGKILL) -> None:
+        """Signal the servers (all by default) at the same moment, and wait until they exit."""
+        ended = [self._processes.pop(name) for name in list(names or self._processes)]
+        for process in ended:
+            process.send_signal(how)
+        try:
+            for process in ended:
+                process.wait(_PATIENCE)
+        finally:
+            for process in ended:
+                process.kill()
+
+    def upgrade(self, release: Release) -> None:
+        """Stop the cluster, and start it again with the programs of another release."""
+        for names in (["tidb"], self.store_names, ["pd"]):
+            self.kill(names, signal.SIGTERM)
+        self.release = release
+        self.start()
+
+    def ask_pd(self, path: str):
+        """Return an answer of PD's HTTP API, or None if there is none."""
+        return json.loads(_get(self._ports["pd"], f"/pd/api/v1/{path}") or "null")
+
+    def ask_tidb(self, path: str):
+        """Return an answer of TiDB's status API, or None if there is none."""
+        return json.loads(_get(self._second_ports["tidb"], path) or "null")
+
+    def wait_for(self, what: str, is_ready: Callable[[], object]) -> None:
+        """Poll a condition. Fail with the end of a server's log if that server exits."""
+        deadline = time.monotonic() + _PATIENCE
+        while not is_ready():
+            for name, process in self._processes.items():
+                if process.poll() is not None:
+                    log = (self.home / f"{name}.log").read_text(errors="replace")
+                    raise AssertionError(f"{name} exited with {process.returncode}:\n{log[-3000:]}")
+            assert time.monotonic() < deadline, f"timed out on {what}; see the logs in {self.home}"
+            time.sleep(_POLL_INTERVAL)
+
+    def _is_replicated(self) -> bool:
+        regions = (self.ask_pd("regions") or {}).get("regions")
+        return bool(regions) and all(
+            region.get("leader", {}).get("id")
+            and not region.get("pending_peers")
+            and sum(not peer.get("role") for peer in region["peers"]) >= self.settings.stores
+            for region in regions
+        )
+
+    def _answers_sql(self) -> bool:
+        try:
+            with self.sql() as sql:
+                return bool(sql.run("SELECT COUNT(*) FROM mysql.tidb"))
+        except pymysql.MySQLError:
+            return False
+
+    def _spawn(self, name: str, program: str, config: str) -> None:
+        path = self.home / f"{name}.toml"
+        path.write_text(config)
+        temporary = self.home / f"{name}-tmp"
+        temporary.mkdir(exist_ok=True)
+        with (self.home / f"{name}.log").open("ab") as log:
+            self._processes[name] = subprocess.Popen(
+                [self.release.program(program), "--config", path],
+                cwd=self.home,
+                env=os.environ | {"TMPDIR": str(temporary)},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+
+    def _pd_config(self) -> str:
+        peer_url = f"http://127.0.0.1:{self._second_ports['pd']}"
+        return f"""
+            name = "pd"
+            data-dir = "pd"
+            client-urls = "http://{self.pd}"
+            peer-urls = "{peer_url}"
+            initial-cluster = "pd={peer_url}"
+            lease = 10
+            replication.max-replicas = {self.settings.stores}
+            dashboard.enable-telemetry = false
+        """
+
+    def _tikv_config(self, name: str) -> str:
+        settings = self.settings
+        config = f"""
+            log.level = "warn"
+            pd.endpoints = ["{self.pd}"]
+            server.addr = "{self.address(name)}"
+            server.status-addr = "127.0.0.1:{self._second_ports[name]}"
+            server.grpc-concurrency = 1
+            storage.data-dir = {json.dumps(str(self.home / name))}
+            storage.reserve-space = "0"
+            storage.block-cache.capacity = "128MB"
+            raftstore.capacity = "20GB"
+            raftstore.pd-heartbeat-tick-interval = "2s"
+            raftstore.pd-store-heartbeat-tick-interval = "2s"
+            raftstore.region-split-check-diff = "512KB"
+            coprocessor.region-split-size = "2MB"
+            coprocessor.region-max-size = "3MB"
+            gc.ratio-threshold = 0.9
+            raft-engine.enable = {json.dumps(settings.raft_engine)}
+            raftdb.max-open-files = 256
+            raftdb.defaultcf.write-buffer-size = "2MB"
+            rocksdb.max-open-files = 512
+            rocksdb.titan.enabled = {json.dumps(settings.titan)}
+            rocksdb.defaultcf.titan.min-blob-size = "1KB"
+        """
+        for family in ("defaultcf", "writecf"):
+            config += f"""
+                rocksdb.{family}.write-buffer-size = "1MB"
+                rocksdb.{family}.max-bytes-for-level-base = "4MB"
+                rocksdb.{family}.target-file-size-base = "1MB"
+            """
+        if settings.encrypted:
+            config += f"""
+                security.encryption.data-encryption-method = "aes256-ctr"
+                security.encryption.master-key.type = "file"
+                security.encryption.master-key.path = {json.dumps(str(self.home / "master.key"))}
+            """
+        return config
+
+    def _tidb_config(self) -> str:
+        return f"""
+            store = "tikv"
+            path = "{self.pd}"
+            host = "127.0.0.1"
+            advertise-address = "127.0.0.1"
+            port = {self._ports["tidb"]}
+            socket = "tidb.sock"
+            temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
+            enable-telemetry = false
+            log.level = "warn"
+            status.status-host = "127.0.0.1"
+            status.status-port = {self._second_ports["tidb"]}
+        """
+
+
+def _get(port: int, path: str) -> bytes | None:
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    try:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.read() if response.status == 200 else None
+    except OSError:
+        return None
+    finally:
+        connection.close()

@@ -1,0 +1,25 @@
+"""Fixtures for the tests that start real clusters."""
+
+import os
+
+import pytest
+
+from tests.integration.programs import Release
+
+
+@pytest.fixture(scope="package")
+def release():
+    return Release()
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _own_environment(tmp_path_factory):
+    """Keep the user's bkctl settings and state out of the tests."""
+    home = tmp_path_factory.mktemp("home")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in list(os.environ):
+            if name.startswith("BKCTL_") and not name.startswith("BKCTL_CLUSTER_"):
+                patch.delenv(name)
+        for name in ("XDG_CONFIG_HOME", "XDG_STATE_HOME"):
+            patch.setenv(name, str(home))
+        yield

@@ -1,0 +1,60 @@
+"""Make a real cluster compact its files and run GC now, instead of after ten minutes."""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+
+import grpc
+
+from bkctl.codec.varint import encode_uvarint
+from tests.integration.cluster import Cluster
+
+_KV_DB, _FORCE_BOTTOMMOST = 1, 1
+
+
+def compact(cluster: Cluster) -> None:
+    """Flush and compact all stores, as `tikv-ctl compact` does."""
+    for name in cluster.store_names:
+        for family in (b"write", b"default"):
+            request = _message({1: _KV_DB, 2: family, 5: 1, 6: _FORCE_BOTTOMMOST})
+            _call(cluster.address(name), "/debugpb.Debug/Compact", request)
+
+
+def collect_garbage(cluster: Cluster) -> None:
+    """Move the GC safe point to now as TiDB does, and wait until TiKV has removed old versions.
+
+    TiDB itself accepts no `tidb_gc_life_time` below ten minutes.
+    """
+    with cluster.sql() as sql:
+        for value in ("first", "second"):
+            sql.run("REPLACE INTO shop.tickets (id, note) VALUES (1, %s)", value)
+        ts = sql.tso()
+        moment = datetime.fromtimestamp((ts >> 18) / 1000, timezone.utc)
+        text = moment.strftime("%Y%m%d-%H:%M:%S.%f")[:-3] + " +0000"
+        sql.run(
+            "UPDATE mysql.tidb SET variable_value = %s WHERE variable_name = 'tikv_gc_safe_point'",
+            text,
+        )
+    header = _message({1: cluster.ask_pd("cluster")["id"]})
+    _call(cluster.pd, "/pdpb.PD/UpdateGCSafePoint", _message({1: header, 2: ts >> 18 << 18}))
+
+    def has_one_version() -> bool:
+        compact(cluster)  # TiKV's GC is a compaction filter.
+        return len(cluster.ask_tidb("/mvcc/key/shop/tickets/1")["value"]["info"]["writes"]) == 1
+
+    cluster.wait_for("GC", has_one_version)
+
+
+def _call(address: str, method: str, request: bytes) -> None:
+    with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+        channel.unary_unary(method)(request, timeout=300)
+
+
+def _message(fields: dict[int, int | bytes]) -> bytes:
+    """Encode a protobuf message that bkctl has no definition of."""
+    return b"".join(
+        encode_uvarint(number << 3) + encode_uvarint(value)
+        if isinstance(value, int)
+        else encode_uvarint(number << 3 | 2) + encode_uvarint(len(value)) + value
+        for number, value in fields.items()
+    )
