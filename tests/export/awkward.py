@@ -69,7 +69,7 @@ def _write(tidb: MadeTidb) -> None:
         paid=(_type(TIMESTAMP), [struct.pack("<Q", paid), b"\0"]),
     )
     _table(tidb, "latin", v=(_type(VARCHAR, "latin1"), LATIN1))
-    _table(tidb, "bits", v=(_type(BIT, Flen=8), [b"1", b"\0", b"\\", b"\xff"]))
+    _table(tidb, "bits", v=(_type(BIT, Flen=8), [b"1", b"\0", b"\\", b"\xff", b"B"]))
     _table(
         tidb,
         "reals",

@@ -25,7 +25,12 @@ def load_data_statement(table: ExportedTable, path: str, *, is_tidb: bool) -> st
     targets, assignments = [], []
     for number, column in enumerate(columns, 1):
         name = quoted(column.name.text)
-        if is_tidb:
+        if is_tidb and column.type.kind == kinds.BIT:
+            # TiDB up to 7.5.4, and 8.1 up to 8.1.2, parse bytes that look like a bit literal, such
+            # as "B" or "0b1", and store that value without a warning. A number is unambiguous.
+            targets.append(f"@c{number}")
+            assignments.append(f"{name} = CAST(CONV(HEX(@c{number}), 16, 10) AS UNSIGNED)")
+        elif is_tidb:
             targets.append(name)
         elif _is_utf8(column):
             targets.append(f"@c{number}")

@@ -103,14 +103,31 @@ load() {
   [ "$found" = "$rows" ] || fail "table $name has $found rows, but the export has $rows"
 }
 
+# setting NAME: prints the value of a global variable, or nothing if the server does not have it.
+setting() { echo "SHOW GLOBAL VARIABLES LIKE '$1'" | sql '' | cut -f 2; }
+
 # TiDB accepts a CHECK constraint and discards it, unless the feature is enabled.
 require_check_constraints() {
-  [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] ||
-    [ "$(echo 'SELECT @@GLOBAL.tidb_enable_check_constraint + 0' | sql '')" = 1 ] || {
-    fail 'nothing was loaded, because TiDB would discard the CHECK constraints of this export.
+  local value
+  [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] && return
+  value=$(setting tidb_enable_check_constraint) ||
+    fail 'nothing was loaded, because a setting cannot be read; see the error above' || exit 1
+  case $value in
+    ON) ;;
+    '') warn 'TiDB before 7.2 has no CHECK constraints, so the tables are created without them.' ;;
+    *)
+      fail 'nothing was loaded, because TiDB would discard the CHECK constraints of this export.
 Run SET GLOBAL tidb_enable_check_constraint = ON; and then run this script again.'
-    exit 1
-  }
+      exit 1
+      ;;
+  esac
+}
+
+# TiDB accepts a foreign key and never enforces it, unless the feature is enabled.
+check_foreign_keys() {
+  [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] ||
+    [ "$(setting tidb_enable_foreign_key)" = ON ] ||
+    warn 'TiDB will not enforce the foreign keys, because tidb_enable_foreign_key is not ON.'
 }
 
 """
@@ -148,6 +165,8 @@ def load_script(
     lines = []
     if any(table.model.constraints for table in schemas.tables):
         lines.append("require_check_constraints")
+    if any(table.model.foreign_keys for table in schemas.tables):
+        lines.append("check_foreign_keys")
     lines += [_command("create", "", "a database or policy", name) for name in schemas.setup_files]
     for table in sorted(schemas.tables, key=lambda table: table.model.sequence is None):
         commands = _table_commands(request, schemas, table, files.get(table.stem, ()))

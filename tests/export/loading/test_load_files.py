@@ -94,7 +94,7 @@ def test_unusual_values_and_names_load_unchanged(
     warnings = run(recipe(heading), out, server)
     check_orders(server)
     assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
-    assert server.column("SELECT v + 0 FROM shop.bits ORDER BY id") == b"49 0 92 255".split()
+    assert server.column("SELECT v + 0 FROM shop.bits ORDER BY id") == b"49 0 92 255 66".split()
     enums = server.column("SELECT v + 0 FROM shop.enums ORDER BY id")
     assert enums == [b"1", b"0", b"2", b"3", None]
     doubles = server.column("SELECT d FROM shop.reals ORDER BY id")
@@ -175,7 +175,7 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
     next(out.glob("shop.enums.*")).unlink()
     errors = run(recipe(SCRIPT), out, server, code=1)
     assert set(re.findall(r"^error: .*?table (shop\.\w+)", errors, re.M)) == set(tables[:-1])
-    assert "table shop.bits has 0 rows, but the export has 4" in errors
+    assert "table shop.bits has 0 rows, but the export has 5" in errors
     check_orders(server)
 
     schema.write_text(original)
