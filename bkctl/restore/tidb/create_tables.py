@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from bkctl.errors import UsageError
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
@@ -23,12 +25,12 @@ from bkctl.tidb.schema.ddl import (
     quoted,
 )
 from bkctl.tidb.schema.sequences import restart_statements
-from bkctl.tidb.schema.table_info import Index
+from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
 from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 _MAX_NAME = 64
 _IDS = 1 << 24
-_UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1193, 3822
+_SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
 _INVALID_QUERY = (1054, 1064, 1176)  # unknown column, syntax error, unknown index
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
@@ -173,21 +175,31 @@ class NewTables:
         try:
             self._sql.rows(create_statement(each.table, name))
         except StatementRejectedError as e:
-            if e.code != _DUPLICATE_CHECK_NAME:
+            table, ttl = each.table, each.table.ttl
+            if e.code == _DUPLICATE_CHECK_NAME:
+                table = self._with_free_check_names(each)
+            elif e.code == _SYNTAX_ERROR and ttl is not None and ttl.job_interval:
+                # TiDB 6.5 has TTL, but not the option TTL_JOB_INTERVAL.
+                table = replace(table, ttl=replace(ttl, job_interval=""))
+            else:
                 raise
-            database, table_name = each.new_name
-            found = self._sql.rows(
-                "SELECT constraint_name FROM information_schema.check_constraints "
-                "WHERE LOWER(constraint_schema) = %s",
-                database.lower(),
-            )
-            taken = {str(row[0]).lower() for row in found}
-            table, notes = with_unique_check_names(each.table, table_name, taken)
             self._sql.rows(create_statement(table, name))
-            self.notes[each.new_name] += notes
         self._made[each.new_name] = f"DROP TABLE {name}"
         for statement in default_statements(each.table, name):
             self._sql.rows(statement)
+
+    def _with_free_check_names(self, each: ChosenTable) -> Table:
+        """Rename the table's CHECK constraints whose names are in use in its new database."""
+        database, table_name = each.new_name
+        found = self._sql.rows(
+            "SELECT constraint_name FROM information_schema.check_constraints "
+            "WHERE LOWER(constraint_schema) = %s",
+            database.lower(),
+        )
+        taken = {str(row[0]).lower() for row in found}
+        table, notes = with_unique_check_names(each.table, table_name, taken)
+        self.notes[each.new_name] += notes
+        return table
 
     def rebuild_index(self, each: ChosenTable, index: Index) -> None:
         """Drop and re-add an index, so that TiDB builds it from the restored rows.
@@ -269,7 +281,7 @@ class NewTables:
     def _add_foreign_keys(self, tables: Sequence[ChosenTable]) -> Iterator[tuple[ChosenTable, str]]:
         """Add the foreign keys of the restored tables.
 
-        Yield a note for each foreign key that is omitted or not enforced.
+        Yield a note for each foreign key that is omitted, is not enforced, or adds an index.
         """
         keys = [(each, key) for each in tables for key in each.foreign_keys]
         if not keys:
@@ -296,6 +308,8 @@ class NewTables:
                     continue
                 if key.is_enforced and not will_enforce:
                     yield each, f"{what} is not enforced: tidb_enable_foreign_key is not ON"
+                if not _has_index_for(each.table, key):
+                    yield each, f"{what} now has an index, which the original table did not have"
 
     def _create_views(self) -> None:
         """Create the views in several rounds, because a view can read another view."""
@@ -326,6 +340,23 @@ class NewTables:
             self._sql.rows(statement)
         self._made.clear()
         self._made_databases.clear()
+
+
+def _has_index_for(table: Table, key: ForeignKey) -> bool:
+    """Return whether an index starts with the complete columns of a foreign key.
+
+    If none does, ALTER TABLE adds one with the foreign key. CREATE TABLE does not if the key is not
+    enforced, as in TiDB 6.5, or if its column is the clustered integer primary key.
+    """
+    wanted, columns = [each.folded for each in key.cols or ()], table.cols or []
+
+    def covers(index: Index) -> bool:
+        parts = index.columns[: len(wanted)]
+        return [each.name.folded for each in parts] == wanted and all(
+            each.length == -1 or each.length >= columns[each.offset].type.length for each in parts
+        )
+
+    return any(map(covers, table.indexes))
 
 
 def _rejected(error: StatementRejectedError) -> str:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from bkctl.tidb.schema.ddl import type_of
 from bkctl.tidb.schema.table_info import (
     AUTO_INCREMENT,
@@ -18,6 +20,7 @@ from bkctl.tidb.schema.table_info import (
     Column,
     Index,
     Table,
+    TimeToLive,
 )
 
 _REPORTED_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
@@ -31,7 +34,6 @@ _OPTIONS = {
     "temp_table_type": "TEMPORARY",
     "charset": "character set",
     "collate": "collation",
-    "ttl": "TTL",
 }
 """The fields of Table that do not affect stored data, with their names for messages."""
 
@@ -77,6 +79,7 @@ def losses(old: Table, new: Table) -> Iterator[str]:
     for attribute, name in _OPTIONS.items():
         if getattr(old, attribute) != getattr(new, attribute):
             yield name
+    yield from _ttl_losses(old.ttl, new.ttl)
     for column, other in zip(_visible_columns(old), _visible_columns(new), strict=True):
         if _column_options(column) != _column_options(other):
             yield f"the default, comment or ON UPDATE of column {column.name.text!a}"
@@ -86,6 +89,16 @@ def losses(old: Table, new: Table) -> Iterator[str]:
             yield f"the comment or INVISIBLE of index {index.name.text!a}"
     if len(old.constraints) != len(new.constraints):
         yield "CHECK constraints (TiDB ignores them unless tidb_enable_check_constraint is ON)"
+
+
+def _ttl_losses(old: TimeToLive | None, new: TimeToLive | None) -> Iterator[str]:
+    if old is None:
+        return
+    if new is None or replace(new, job_interval=old.job_interval) != old:
+        yield "TTL"
+    # A table that TiDB 6.5 created has no interval, and later versions fill in their default.
+    elif old.job_interval not in ("", new.job_interval):
+        yield "TTL_JOB_INTERVAL"
 
 
 def same_index(index: Index, table: Table) -> Index | None:
