@@ -62,8 +62,8 @@ _INDEX = _Layout(
 )
 _PARTITION = _Layout(
     """type expr columns enable is_empty_columns adding_definitions dropping_definitions
-    new_partition_ids original_partition_ids_order states num ddl_action ddl_state new_table_id
-    ddl_type ddl_expr ddl_columns ddl_update_indexes ddl_changed_index""",
+    new_partition_ids NewPartitionIDs original_partition_ids_order states num ddl_action ddl_state
+    new_table_id ddl_type ddl_expr ddl_columns ddl_update_indexes ddl_changed_index""",
     children={"definitions": _Layout("id name less_than in_values policy_ref_info comment")},
 )
 _TABLE = _Layout(

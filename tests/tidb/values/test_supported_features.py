@@ -68,3 +68,8 @@ def test_an_index_on_a_missing_hidden_column_is_left_out(offset: int) -> None:
 @pytest.mark.parametrize("unset", [None, 0, False, "", [], {"O": "", "L": ""}])
 def test_an_unknown_field_that_is_not_set_is_accepted(unset: object) -> None:
     assert read(later=unset, cols=[KEY | {"later": unset}]).id == 7
+
+
+@pytest.mark.parametrize("name", ["NewPartitionIDs", "new_partition_ids"], ids=["7.5", "8.5"])
+def test_a_table_is_accepted_during_truncate_partition(name: str) -> None:
+    assert read(partition=partitioned([8]) | {name: [9]}).id == 7
