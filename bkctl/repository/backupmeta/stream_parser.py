@@ -41,6 +41,8 @@ _NODE_OBJECTS, _NODE_FILES, _NODE_SCHEMAS, _NODE_RAW_RANGES, _NODE_DDLS = 1, 2, 
 _NODE_FILE_RANGES = 6
 _UNOPENED = frozenset({SCHEMA_INDEX, DDL_INDEX})
 _LATEST_SCHEMA_VERSION = 1
+# The backupmeta of a backup that consists of volume snapshots is JSON.
+_VOLUME_SNAPSHOT_HEAD = b'{"cluster_info":'
 
 
 class Sink(Protocol):
@@ -86,7 +88,16 @@ def walk_meta(
     opens the additional metadata files that backupmeta refers to, and its errors propagate. Raise
     CorruptionError if the metadata is invalid.
     """
-    return _Walk(source, sink, open_object).run(stored)
+    try:
+        return _Walk(source, sink, open_object).run(stored)
+    except CorruptionError:
+        if stored.read_at(0, len(_VOLUME_SNAPSHOT_HEAD)) != _VOLUME_SNAPSHOT_HEAD:
+            raise
+        raise CorruptionError(
+            f"{source}: cannot read this backup: br took it as volume snapshots (--type aws-ebs), "
+            "and bkctl reads only backups that consist of SST files. Restore it with br and TiDB "
+            "Operator"
+        ) from None
 
 
 class _Walk:

@@ -312,3 +312,9 @@ def test_a_modified_backupmeta_parses_or_raises_a_corruption_error(
         decode_meta(bytes(encoded), "x", lambda name: node)
     except CorruptionError as e:
         assert str(e).isprintable()  # noqa: PT017 - the change may also leave it readable
+
+
+def test_a_backup_of_volume_snapshots_is_refused_by_name() -> None:
+    stored = b'{"cluster_info":{"cluster_version":"6.5.10","full_backup_type":"aws-ebs"}}'
+    with pytest.raises(CorruptionError, match="br took it as volume snapshots"):
+        decode_meta(stored, "backupmeta")
