@@ -133,8 +133,7 @@ class SchemaReader:
             if value[:1] != b"\0":
                 raise CorruptionError(
                     f"schema {meta_entry_name!a}: "
-                    "the placement policy has an unknown format version; it is "
-                    "corrupt or was written by a newer TiDB"
+                    f"the placement policy has {describe_unknown_format(value)}"
                 )
             yield value[1:]
 
@@ -206,6 +205,16 @@ class SchemaReader:
     ) -> Iterator[tuple[bytes, bytes]]:
         for raw_key, value in self.records(*hash_range(key, first, end)):
             yield field_of(raw_key, key), value
+
+
+def describe_unknown_format(value: bytes) -> str:
+    """Name the format version in the first byte of a stored placement policy or resource group."""
+    if not value:
+        return "an empty definition; it is corrupt"
+    return (
+        f"the unknown format version {value[0]} (bkctl supports 0); it is corrupt or was written "
+        "by a newer TiDB"
+    )
 
 
 def _database_hash_key(database: DatabaseInfo) -> bytes:

@@ -19,7 +19,7 @@ from msgspec import Raw, Struct, field
 
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.ddl import quoted, string_literal
-from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo
+from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, describe_unknown_format
 from bkctl.tidb.schema.table_info import PUBLIC
 from bkctl.tidb.settings.placement_policies import PlacementPolicy
 from bkctl.tidb.settings.resource_groups import ResourceGroup
@@ -166,11 +166,7 @@ def _read_hash(
     for raw_key, value in records(*hash_range(key)):
         try:
             if value[:1] != b"\0":
-                raise ValueError(
-                    "the stored setting's format version is unknown; its definition is corrupt "
-                    "or was written by a newer TiDB, so this resource group or placement policy "
-                    "cannot be read"
-                )
+                raise ValueError(f"it has {describe_unknown_format(value)}")
             document = msgspec.json.decode(value[1:], type=dict[str, object])
             entry = msgspec.convert(document, kind)
         except _DECODE_ERRORS as e:
