@@ -18,12 +18,17 @@ from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.restore.plan import RestorePlan
+from bkctl.sst.write.table_builder import FORMAT_VERSION
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.reading import Pairs, pairs_at, raw_pairs
+from bkctl.tikv.release import Release, oldest_release
 from bkctl.tikv.tikv import StoreClient
+
+# Earlier releases have RocksDB 6.4, which reads SST format versions up to 4.
+_FIRST_RELEASE = Release(6, 3)
 
 
 class Layout(Struct, frozen=True):
@@ -118,10 +123,19 @@ def check_clock(pd: PdClient, end_ts: int) -> None:
 
 
 def check_layout(pd: PdClient, layout: Layout) -> None:
-    """Raise UsageError unless the cluster uses the same API version as the backup.
+    """Raise UsageError unless the cluster can read the backup's SST format and API version.
 
-    TiKV ingests some files of another API version, and then crashes whenever it reads them.
+    TiKV replicates the command to ingest a file before it opens the file, so an unknown SST format
+    crashes every replica. It also ingests some files of another API version, and then crashes
+    whenever it reads them.
     """
+    release = oldest_release(pd.stores())
+    if release is not None and release < _FIRST_RELEASE:
+        raise UsageError(
+            f"cannot restore: the cluster has a store of TiKV {release}, which crashes on SST "
+            f"files of format version {FORMAT_VERSION}. Restore into a cluster of TiKV "
+            f"{_FIRST_RELEASE} or later"
+        )
     found, expected = api_version_of(pd), layout.api_version
     if found == expected or (found is None and not layout.is_raw):
         return

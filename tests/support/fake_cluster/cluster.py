@@ -55,6 +55,7 @@ class Cluster:
     they are. `stores` are numbered from 1, in `folder/store-N`: where a kv RocksDB is there, even a
     real TiKV's, its data counts and its regions do not. `api_version` is 0, 1 (V1 with TTL) or 2.
     With `tiflash` there is one store more, a TiFlash with a replica of every region.
+    PD and the stores answer as the release `version` does.
 
     Leaving the block fails with what TiKV would have panicked at or lost data by, unless a test
     took it out of `findings`.
@@ -73,6 +74,7 @@ class Cluster:
         pds: int = 1,
         tls: Certificates | None = None,
         tiflash: bool = False,
+        version: str = "8.5.0",
     ) -> None:
         self._folder = folder
         self._tls = tls
@@ -88,7 +90,7 @@ class Cluster:
         for store in made:
             _identify(store, api_version)
         files = FileReader(folder / "files-read")
-        self.state = State(regions, made, files, self.faults, is_raw, api_version)
+        self.state = State(regions, made, files, self.faults, is_raw, api_version, version)
         self.placement = Placement(scheme="https" if tls else "http")
         self._pds = pds
         self._servers: dict[int, grpc.Server] = {}

@@ -169,6 +169,8 @@ class ImportService(ImportSSTServicer):
             if uploaded is None:
                 self._find(f"store {store.id} panics: it lacks a file for region {region.id}")
                 continue
+            if self._state.is_before(6, 3) and _format_version(uploaded.path) > 4:
+                self._find(f"store {store.id} panics: RocksDB 6.4 cannot open the file's format")
             if (self._state.api_version, meta.api_version) == (V1TTL, V1):
                 self._find(f"store {store.id} panics at each read: values have no time to live")
             for fault in _misfits(store, region, uploaded.facts):
@@ -191,6 +193,11 @@ def _misfits(store: Store, region: Region, facts: FileFacts) -> Iterator[str]:
     lost = [key for key in facts.needs if store.data.get("default", key) is None]
     if lost:
         yield f"{len(lost)} long values are not there yet, as of {lost[0].hex()}"
+
+
+def _format_version(path: Path) -> int:
+    """Return the format version of an SST file, which precedes the magic number in its footer."""
+    return int.from_bytes(path.read_bytes()[-12:-8], "little")
 
 
 def _name(meta: import_sstpb_pb2.SSTMeta) -> _Name:

@@ -33,7 +33,6 @@ class Placement:
     requests to the paths in `failing_paths` get status 500.
     """
 
-    version: str = "8.5.0"
     members: list[str] = field(default_factory=list)
     leader: int = 0
     safe_point: int = 0
@@ -90,7 +89,6 @@ class PlacementService(PDServicer):
                 name=f"pd-{at}",
                 member_id=at + 1,
                 client_urls=[f"{scheme}://{address}"],
-                binary_version=f"v{self._placement.version}",
             )
             for at, address in enumerate(self._placement.members)
         ]
@@ -118,7 +116,7 @@ class PlacementService(PDServicer):
                 id=store.id,
                 address=store.address,
                 peer_address=store.peer_address,
-                version=self._placement.version,
+                version=self._state.version,
                 labels=[
                     metapb_pb2.StoreLabel(key=key, value=value)
                     for key, value in self._placement.labels_of_store(store).items()

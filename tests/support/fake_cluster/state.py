@@ -64,6 +64,7 @@ class State:
         faults: Faults,
         is_raw: bool,
         api: int,
+        version: str,
     ) -> None:
         self.lock = threading.RLock()
         self.regions = regions
@@ -72,6 +73,7 @@ class State:
         self.faults = faults
         self.is_raw = is_raw
         self.api_version = api
+        self.version = version
         self.findings: list[str] = []
         self.split_keys: list[bytes] = []
         self.clock_ms = 0
@@ -79,6 +81,10 @@ class State:
         self._last_ts = 0
         for region in regions:
             self.record(region)
+
+    def is_before(self, *release: int) -> bool:
+        """Return whether the cluster's version is older than `release`, such as (6, 5, 3)."""
+        return tuple(map(int, self.version.partition("-")[0].split("."))) < release
 
     def now(self, count: int = 1) -> int:
         """The last of `count` new timestamps: PD's clock is the machine's, and `clock_ms` on."""

@@ -166,17 +166,17 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         return list(placement.schedulers)
     if path == "config":
         schedule = placement.settings | placement.changed
-        return {"schedule": schedule, "cluster-version": placement.version}
+        return {"schedule": schedule, "cluster-version": state.version}
     if path == "config/schedule":
         return placement.settings | placement.changed
     if path == "config/replicate":
         return {"enable-placement-rules": str(placement.placement_rules_enabled).lower()}
     if path == "config/cluster-version":
-        return placement.version
+        return state.version
     if path == "config/region-label/rules":
         return list(placement.rules.values())
     if path == "version":
-        return {"version": f"v{placement.version}"}
+        return {"version": f"v{state.version}"}
     if path == "gc/safepoint":
         return {"gc_safe_point": placement.safe_point, "service_gc_safe_points": []}
     if path == "stores":
