@@ -12,7 +12,7 @@ import re
 
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID
-from bkctl.regions.pd_server import ask_pd
+from bkctl.regions.pd_server import PdRouteMissingError, ask_pd
 from bkctl.security import Tls
 
 _PATH = "/pd/api/v2/keyspaces/"
@@ -52,6 +52,11 @@ def fetch_keyspace_id(urls: str, name: str, tls: Tls | None = None) -> int:
 
     try:
         return ask_pd(urls, _PATH + name, read, tls)
+    except PdRouteMissingError as pd_error:
+        raise UsageError(
+            f"--keyspace {name}: {pd_error}, or specify the keyspace by its ID, because PD before "
+            "6.6 cannot look up names by HTTP"
+        ) from None
     except UsageError as pd_error:
         raise UsageError(
             f"--keyspace {name}: {pd_error}, or specify the keyspace by its ID"

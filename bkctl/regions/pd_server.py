@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from http import HTTPStatus
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
@@ -34,6 +35,18 @@ _CHUNK = 64 << 10
 _Answer = TypeVar("_Answer")
 
 
+class PdRouteMissingError(UsageError):
+    """Every PD server that responded returned HTTP 404, so this version of PD lacks the route."""
+
+
+class _StatusError(ValueError):
+    """A response whose HTTP status is not 200."""
+
+    def __init__(self, status: int, content: bytes) -> None:
+        super().__init__(f"PD returned HTTP {status}{_error_suffix(content)}")
+        self.status = status
+
+
 def ask_pd(
     urls: str,
     path: str,
@@ -48,20 +61,26 @@ def ask_pd(
     With `tls`, an address without a scheme uses HTTPS. Raise UsageError with each server's error if
     all fail.
     """
-    return _ask_in_turn(urls, path, lambda answer: read(_parse(answer)), tls, content)
+    method = "GET" if content is None else "POST"
+    return _ask_in_turn(urls, method, path, lambda answer: read(_parse(answer)), tls, content)
 
 
-def post_to_pd(urls: str, path: str, content: bytes, tls: Tls | None = None) -> None:
-    """Send a JSON document to PD by HTTP POST, and ignore the body of the response.
+def send_to_pd(urls: str, method: str, path: str, content: bytes, tls: Tls | None = None) -> None:
+    """Send a JSON document to PD by HTTP POST or PUT, and ignore the body of the response.
 
     The comma-separated addresses in `urls` are tried in order. Raise UsageError if all of them
     fail.
     """
-    _ask_in_turn(urls, path, lambda answer: None, tls, content)
+    _ask_in_turn(urls, method, path, lambda answer: None, tls, content)
 
 
 def _ask_in_turn(
-    urls: str, path: str, read: Callable[[bytes], _Answer], tls: Tls | None, content: bytes | None
+    urls: str,
+    method: str,
+    path: str,
+    read: Callable[[bytes], _Answer],
+    tls: Tls | None,
+    content: bytes | None,
 ) -> _Answer:
     endpoints = [url.strip().rstrip("/") for url in urls.split(",") if url.strip()]
     if not endpoints:
@@ -71,6 +90,7 @@ def _ask_in_turn(
         )
     end = time.monotonic() + DEADLINE_SECONDS
     errors_per_pd_server = []
+    statuses: set[int] = set()
     for number, endpoint in enumerate(endpoints):
         if "://" not in endpoint:
             endpoint = f"{'https' if tls else 'http'}://{endpoint}"
@@ -78,15 +98,19 @@ def _ask_in_turn(
         try:
             if urlsplit(endpoint).scheme not in ("http", "https"):
                 raise ValueError("the address is not a URL like http://10.0.0.1:2379")
-            return read(_fetch_within(share, _Request(endpoint + path, tls, content)))
+            return read(_fetch_within(share, _Request(method, endpoint + path, tls, content)))
         except ValueError as e:
             errors_per_pd_server.append(f"{endpoint}: {e}")
-    raise UsageError(f"{'; '.join(errors_per_pd_server)}; check --pd")
+            if isinstance(e, _StatusError):
+                statuses.add(e.status)
+    kind = PdRouteMissingError if statuses == {HTTPStatus.NOT_FOUND} else UsageError
+    raise kind(f"{'; '.join(errors_per_pd_server)}; check --pd")
 
 
 class _Request(Struct, frozen=True):
-    """An HTTP request to one PD server: a POST if it has content, otherwise a GET."""
+    """An HTTP request to one PD server."""
 
+    method: str
     url: str
     tls: Tls | None
     content: bytes | None
@@ -94,8 +118,7 @@ class _Request(Struct, frozen=True):
     def prepared(self, session: requests.Session) -> requests.PreparedRequest:
         import requests
 
-        method = "GET" if self.content is None else "POST"
-        return session.prepare_request(requests.Request(method, self.url, data=self.content))
+        return session.prepare_request(requests.Request(self.method, self.url, data=self.content))
 
     def settings(self, session: requests.Session) -> dict[str, Any]:
         ca = str(self.tls.ca) if self.tls and self.tls.ca else None
@@ -199,7 +222,7 @@ def _content(session: requests.Session, query: _Request, end: float) -> bytes:
                 continue
             content = _read(answer, end)
             if answer.status_code != 200:
-                raise ValueError(f"PD returned HTTP {answer.status_code}{_error_suffix(content)}")
+                raise _StatusError(answer.status_code, content)
             return content
     raise ValueError(f"PD redirected the request more than {_MAX_REDIRECTS} times")
 

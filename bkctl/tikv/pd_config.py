@@ -1,10 +1,12 @@
 """Creates resource groups and placement rules through PD's HTTP API.
 
+    GET  /resource-manager/api/v1/config/groups      does not exist before PD 6.6
     POST /resource-manager/api/v1/config/group       creates or replaces one resource group
+    PUT  /resource-manager/api/v1/config/group       changes one, if POST does not replace it
     POST /pd/api/v1/config/placement-rule?partial=true    replaces the given rule groups only
     GET  /pd/api/v1/config/replicate                 shows whether placement rules are enabled
 
-Both POST requests can be repeated. Source: PD's server/api and mcs/resourcemanager packages.
+All requests can be repeated. Source: PD's server/api and mcs/resourcemanager packages.
 """
 
 from __future__ import annotations
@@ -14,8 +16,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from bkctl.regions.pd_server import ask_pd, post_to_pd
+from bkctl.errors import UsageError
+from bkctl.regions.pd_server import PdRouteMissingError, ask_pd, send_to_pd
 from bkctl.security import Tls
+
+_RESOURCE_MANAGER = "/resource-manager/api/v1/config"
 
 
 class PdConfig(Struct, frozen=True):
@@ -31,15 +36,28 @@ class PdConfig(Struct, frozen=True):
         """Return PD's setting `enable-placement-rules`."""
         return ask_pd(self.urls, "/pd/api/v1/config/replicate", _read_enabled, self.tls)
 
+    def has_resource_manager(self) -> bool:
+        """Return whether this version of PD supports resource groups."""
+        try:
+            return ask_pd(self.urls, f"{_RESOURCE_MANAGER}/groups", lambda groups: True, self.tls)
+        except PdRouteMissingError:
+            return False
+
     def put_resource_group(self, group: Mapping[str, object]) -> None:
         """Create a resource group, or replace the one with the same name."""
-        path = "/resource-manager/api/v1/config/group"
-        post_to_pd(self.urls, path, json.dumps(group).encode(), self.tls)
+        path, content = f"{_RESOURCE_MANAGER}/group", json.dumps(group).encode()
+        try:
+            send_to_pd(self.urls, "POST", path, content, self.tls)
+        except UsageError as e:
+            # PD 7.1.0, 7.1.1 and 7.2 do not replace a group, and `default` always exists.
+            if "ErrResourceGroupAlreadyExists" not in str(e):
+                raise
+            send_to_pd(self.urls, "PUT", path, content, self.tls)
 
     def put_rule_groups(self, groups: Sequence[Mapping[str, object]]) -> None:
         """Create or replace these placement rule groups, and leave all others as they are."""
         path = "/pd/api/v1/config/placement-rule?partial=true"
-        post_to_pd(self.urls, path, json.dumps(groups).encode(), self.tls)
+        send_to_pd(self.urls, "POST", path, json.dumps(groups).encode(), self.tls)
 
 
 def _read_enabled(document: object) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import UsageError
+from bkctl.regions.keyspace_names import fetch_keyspace_id
 from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import make_tls
 from bkctl.tikv import schedulers
@@ -95,3 +96,11 @@ def test_unusable_tls_files_are_named_in_the_error(tmp_path: Path) -> None:
         UsageError, match=r"ca.pem and --key .* must contain a PEM certificate and its"
     ):
         make_tls(files.ca, files.ca, files.key)
+
+
+def test_a_pd_without_keyspace_names_is_explained(tmp_path: Path) -> None:
+    with (
+        Cluster(tmp_path, stores=1, version="6.5.10") as cluster,
+        pytest.raises(UsageError, match=r"by its ID, because PD before 6\.6"),
+    ):
+        fetch_keyspace_id(cluster.pd_address, "orders")

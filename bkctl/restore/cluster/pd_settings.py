@@ -1,6 +1,6 @@
 """Restores the TiDB settings that take effect through PD, and lists those that need SQL.
 
-    resource groups      created through PD's API
+    resource groups      created through PD's API; skipped if PD is too old to have them
     placement policies   rules created through PD's API; SQL if the cluster cannot accept them yet
     TiFlash replicas     SQL
     table attributes     SQL
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from enum import Enum
+from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -43,6 +44,7 @@ from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.transaction import Transaction
 
 _RULE_GROUPS_PER_REQUEST = 64
+_NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"
 
 
 class SettingKind(str, Enum):
@@ -62,6 +64,7 @@ class Status(str, Enum):
     PLANNED = "planned"
     RESTORED = "restored"
     MANUAL = "manual"
+    SKIPPED = "skipped"
     FAILED = "failed"
     ENABLED = "enabled"
     DISABLED = "disabled"
@@ -85,7 +88,8 @@ class SettingsReport(Struct, frozen=True):
     """The outcome of restoring a backup's TiDB settings, such as resource groups.
 
     - `settings`: the outcome for each setting.
-    - `problems`: messages about TiDB metadata in the backup that could not be read.
+    - `problems`: messages about TiDB metadata in the backup that could not be read, or that this
+      cluster does not support.
     """
 
     settings: tuple[Setting, ...]
@@ -130,6 +134,11 @@ class SettingsRestore:
         found = self._found
         problems = [*found.problems, *found.unreadable_tables]
         settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
+        problems += [
+            f"the resource group {each.name} is not restored: {each.reason}"
+            for each in settings
+            if each.status is Status.SKIPPED
+        ]
         for policy_id, uses in found.policy_uses.items():
             if policy_id in found.policies:
                 settings.append(self._restore_policy(found.policies[policy_id], uses, dry_run))
@@ -196,11 +205,17 @@ class SettingsRestore:
         finally:
             transaction.roll_back()  # This does nothing after a commit.
 
+    @cached_property
+    def _has_resource_manager(self) -> bool:
+        return self._config.has_resource_manager()
+
     def _restore_group(self, group: ResourceGroup, dry_run: bool) -> Setting:
         setting = Setting(SettingKind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
-        if dry_run:
-            return setting
         try:
+            if not self._has_resource_manager:
+                return replace(setting, status=Status.SKIPPED, reason=_NO_RESOURCE_MANAGER)
+            if dry_run:
+                return setting
             self._config.put_resource_group(group.to_pd_document())
         except UsageError as e:
             return replace(setting, status=Status.FAILED, reason=str(e))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.restore.cluster.test_pd_settings import put_entry, statuses
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
@@ -22,6 +23,8 @@ def archive(tmp_path_factory: pytest.TempPathFactory) -> Archive:
     store, tidb = opened(folder / "store")
     with store:
         tidb.insert(tidb.create_table("test", "t")["id"], 1, b"row")
+        put_entry(tidb, b"ResourceGroups", 1, "default", ru_per_sec=100)
+        put_entry(tidb, b"ResourceGroups", 2, "night", ru_per_sec=1)
         end = tidb.mark()
     with inline():
         backup(folder / "store", folder / "backups", end_ts=end)
@@ -35,3 +38,22 @@ def test_a_tikv_that_would_crash_on_the_files_is_refused(archive: Archive, tmp_p
             assert refused.code == 2
             assert "TiKV 6.2, which crashes on SST files of format version 5" in refused.stderr
         assert not cluster.contents()
+
+
+def test_resource_groups_are_skipped_if_pd_has_none(archive: Archive, tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1, version="6.5.10") as cluster:
+        for options in (("--dry-run",), ()):
+            done = restore(archive, cluster, tmp_path, "--json", *options)
+            assert done.code == 0, done.stderr
+            assert statuses(done)["resource_group night"] == "skipped"
+            assert "the resource group night is not restored" in done.stderr
+        assert cluster.contents() == archive.contents[1]
+
+
+def test_an_existing_group_is_changed_if_pd_does_not_replace_it(
+    archive: Archive, tmp_path: Path
+) -> None:
+    with Cluster(tmp_path, stores=1, version="7.1.0") as cluster:
+        done = restore(archive, cluster, tmp_path)
+    assert done.code == 0, done.stderr
+    assert set(cluster.placement.resource_groups) == {"default", "night"}

@@ -1,4 +1,4 @@
-"""Resource groups and placement rules of the stand-in's PD, with the checks and answers of 8.5."""
+"""Resource groups and placement rules of the stand-in's PD, with PD's checks and answers."""
 
 from __future__ import annotations
 
@@ -17,10 +17,17 @@ class Rejected(Exception):
         self.status = status
 
 
-def put_resource_group(placement: Placement, group: dict[str, Any]) -> bytes:
+def put_resource_group(
+    state: State, placement: Placement, method: str, group: dict[str, Any]
+) -> bytes:
     """Create or replace a resource group. Unlike PD's other answers, this one is not JSON."""
     if not 0 < len(group["name"]) <= 32 or group["priority"] > 16 or group["mode"] != 1:
         raise Rejected(500, "invalid group settings")
+    exists = group["name"] == "default" or group["name"] in placement.resource_groups
+    if method == "PUT" and not exists:
+        raise Rejected(500, "[PD:resourcemanager:ErrGroupNotExists]")
+    if method == "POST" and exists and state.is_before(7, 1, 2):
+        raise Rejected(500, "[PD:resourcemanager:ErrResourceGroupAlreadyExists]")
     placement.resource_groups[group["name"]] = group
     return b"Success!"
 

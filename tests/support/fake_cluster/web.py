@@ -43,7 +43,7 @@ class WebServer:
                 self.end_headers()
                 self.wfile.write(content)
 
-            do_POST = do_DELETE = do_GET
+            do_POST = do_PUT = do_DELETE = do_GET
 
             def log_message(self, format: str, *args: object) -> None:
                 pass
@@ -148,12 +148,14 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
         name: values[0] for name, values in parse_qs(address.query, encoding="latin-1").items()
     }
     with state.lock:
+        if path.startswith("/resource-manager/") and state.is_before(6, 6):
+            raise LookupError(path)
         if method == "GET":
             return _get(state, placement, path, query)
         if path in placement.failing_paths:
             raise Rejected(500, "etcdserver: request timed out")
         if path == "/resource-manager/api/v1/config/group":
-            return put_resource_group(placement, json.loads(body))
+            return put_resource_group(state, placement, method, json.loads(body))
         if path == "config/placement-rule":
             return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
@@ -164,6 +166,8 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         if query.get("status") == "paused":
             return sorted(placement.paused)
         return list(placement.schedulers)
+    if path == "/resource-manager/api/v1/config/groups":
+        return list(placement.resource_groups.values())
     if path == "config":
         schedule = placement.settings | placement.changed
         return {"schedule": schedule, "cluster-version": state.version}
