@@ -19,10 +19,11 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.downgrade import describe_downgrade
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
@@ -41,6 +42,7 @@ from bkctl.tidb.settings.placement_policies import (
 from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
+from bkctl.tikv.release import Release
 from bkctl.tikv.transaction import Transaction
 
 _RULE_GROUPS_PER_REQUEST = 64
@@ -102,10 +104,13 @@ class SettingsReport(Struct, frozen=True):
         ]
 
 
-def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSettings:
+def read_settings(
+    chain: ChainReader, windows: Sequence[KeyRange], release: Release | None
+) -> ClusterSettings:
     """Read TiDB's resource groups, placement policies and table settings from a backup chain.
 
-    Only the key ranges in `windows`, which are those being restored, are read.
+    Only the key ranges in `windows`, which are those being restored, are read. It is reported as a
+    problem if the backup's TiDB is newer than `release`, that of the target cluster.
     """
     restored = KeySet.of(windows)
 
@@ -113,7 +118,13 @@ def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSet
         for keys in restored.within(KeyRange(start, end)).ranges:
             yield from chain.pairs(keys.start_key, keys.end_key)
 
-    return read_cluster_settings(records)
+    settings = read_cluster_settings(records)
+    try:
+        if downgrade := describe_downgrade(records, release):
+            settings.problems.insert(0, downgrade)
+    except CorruptionError as e:
+        settings.problems.append(f"cannot read the version of the backup's TiDB: {e}")
+    return settings
 
 
 class SettingsRestore:

@@ -59,6 +59,7 @@ from bkctl.storage.url import open_storage
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
+from bkctl.tikv.release import oldest_release
 from bkctl.tikv.splitting import scatter_regions, split_regions
 from bkctl.tikv.tikv import StoreClient
 
@@ -245,7 +246,7 @@ class _ClusterRestore:
         if self._table_ids.has_counter:
             chain = open_chain(storage, plan.chain[-1].name, cipher=request.what.cipher)
             self._settings = SettingsRestore(
-                read_settings(chain, self._windows),
+                read_settings(chain, self._windows, oldest_release(pd.stores())),
                 pd,
                 PdConfig(request.pd, request.tls),
                 disables_ttl=request.disable_ttl,
