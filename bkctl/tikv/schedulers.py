@@ -101,8 +101,8 @@ class _Pause:
             raise ClusterError(f"PD's schedulers cannot be paused: {e}") from None
         self._names: frozenset[str] = frozenset()
         wanted = _ingest_settings(found, store_count)
-        self._changed = {f"schedule.{name}": value for name, value in wanted.items()}
-        self._found = {f"schedule.{name}": found[name] for name in wanted}
+        self._changed = _temporary_config(wanted)
+        self._found = _temporary_config({name: found[name] for name in wanted})
 
     def ask(self, seconds: int) -> None:
         """Pause PD's schedulers for `seconds` from now, or resume them if `seconds` is 0.
@@ -154,6 +154,18 @@ def _ingest_settings(found: dict[str, object], store_count: int) -> dict[str, ob
         if isinstance(limit, int):
             wanted[name] = min(_MOST_AT_ONCE, limit * store_count)
     return {name: value for name, value in wanted.items() if name in found}
+
+
+def _temporary_config(settings: dict[str, object]) -> dict[str, object]:
+    """Return the body of a request that changes scheduling settings for a limited time.
+
+    Integers are sent as strings. PD stores temporary values as text, and many versions format a
+    JSON number of a million or more with an exponent, which they then cannot parse.
+    """
+    return {
+        f"schedule.{name}": str(value) if type(value) is int else value
+        for name, value in settings.items()
+    }
 
 
 def _names(document: object) -> list[str]:

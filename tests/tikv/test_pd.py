@@ -60,6 +60,7 @@ def test_schedulers_are_paused_and_always_resumed(tmp_path: Path) -> None:
             with schedulers.paused_schedulers(cluster.pd_address, 3, told.append):
                 assert not cluster.is_normal
                 assert cluster.placement.changed["max-merge-region-keys"] == 0
+                assert cluster.placement.changed["max-pending-peer-count"] == (1 << 31) - 1
                 raise KeyboardInterrupt
 
         with pytest.raises(KeyboardInterrupt):

@@ -216,7 +216,7 @@ def _post(
         if "ttlSecond" not in query:
             placement.settings.update(values)
         elif int(query["ttlSecond"]):
-            placement.changed.update(values)
+            placement.changed.update(_parsed(values))
         else:
             placement.changed = {k: v for k, v in placement.changed.items() if k not in values}
         return "The config is updated."
@@ -227,6 +227,15 @@ def _post(
         placement.rules.pop(unquote(name), None)
         return "Delete region label rule successfully."
     raise LookupError(path)
+
+
+def _parsed(values: dict[str, object]) -> dict[str, object]:
+    """Return the temporary settings that take effect; PD cannot parse large JSON numbers again."""
+    return {
+        name: int(value) if isinstance(value, str) and value.isdecimal() else value
+        for name, value in values.items()
+        if not isinstance(value, int) or value < 1_000_000
+    }
 
 
 def _regions(regions: list[Region]) -> object:
