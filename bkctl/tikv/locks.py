@@ -129,10 +129,39 @@ class LockResolver:
         Return the lock if its transaction is still running, and None if it was resolved. Raise
         ClusterError if the cluster does not respond in time.
         """
-        outcomes, open_lock = self._find_outcomes((lock,), self._stores.pd.tso())
+        now = self._stores.pd.tso()
+        if _has_expired(lock.lock_version, lock.lock_ttl, now) and self._has_stale_primary(lock):
+            self._release_pessimistic(lock)
+            return None
+        outcomes, open_lock = self._find_outcomes((lock,), now)
         if outcomes:
             self._clear(lock.key, outcomes)
         return open_lock
+
+    def _has_stale_primary(self, lock: LockInfo) -> bool:
+        """Return whether a pessimistic lock names a primary key that is now a secondary key.
+
+        A pessimistic transaction can choose another primary after a failed statement. TiKV before
+        6.5.3 ignores `verify_is_primary`, and would roll the secondary back even if the transaction
+        is committed. This request changes no such lock, because nothing has expired at time 0.
+        """
+        if lock.lock_type != Op.PessimisticLock:
+            return False
+        status = self._status(lock, now=0, read_ts=0)
+        return status.error.HasField("primary_mismatch") or (
+            status.HasField("lock_info") and status.lock_info.primary_lock != lock.primary_lock
+        )
+
+    def _release_pessimistic(self, lock: LockInfo) -> None:
+        """Remove one pessimistic lock, which holds no data, without ending its transaction."""
+        request = kvrpcpb_pb2.PessimisticRollbackRequest(
+            start_version=lock.lock_version, for_update_ts=lock.lock_for_update_ts, keys=[lock.key]
+        )
+        answer, _region = self._stores.call(
+            lock.key, lambda store: store.tikv.KVPessimisticRollback, request
+        )
+        for error in answer.errors:
+            check_answer(error)
 
     def _find_outcomes(
         self, locks: Iterable[LockInfo], now: int, read_ts: int = 0

@@ -75,3 +75,21 @@ def test_an_inconsistent_transaction_is_reported_in_one_line(tmp_path: Path) -> 
         assert "primary mismatch" in str(error.value)
         assert "\n" not in str(error.value)
         assert len(cluster.locks()) == 2
+
+
+@pytest.mark.parametrize("version", ["6.5.2", "8.5.0"])
+def test_a_stale_pessimistic_lock_does_not_roll_back_a_committed_key(
+    tmp_path: Path, version: str
+) -> None:
+    with Cluster(tmp_path, stores=1, version=version) as cluster:
+        start_ts = cluster.now() - HOUR
+        stale = Lock("S", b"secondary", start_ts, for_update_ts=start_ts)
+        cluster.lock(b"stale", stale)
+        cluster.lock(b"secondary", Lock("P", b"primary", start_ts, short_value=b"2"))
+        cluster.commit(b"primary", start_ts, start_ts + 1, b"1")
+        with PdClient(cluster.pd_address) as pd:
+            resolver = LockResolver(StoreClient(pd))
+            assert resolver.end(stale.info(b"stale")) is None
+            assert resolver.resolve(b"", b"", cluster.now()) is None
+        assert not cluster.locks()
+        assert cluster.contents() == {b"primary": b"1", b"secondary": b"2"}

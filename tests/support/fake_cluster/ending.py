@@ -46,6 +46,8 @@ class EndingCalls:
         self, request: CheckTxnStatusRequest, context: grpc.ServicerContext
     ) -> CheckTxnStatusResponse:
         """KvCheckTxnStatus."""
+        if self._state.is_before(6, 5, 3):
+            request.ClearField("verify_is_primary")
 
         def work(region: Region) -> CheckTxnStatusResponse:
             self._check_keys(region, [request.primary_key])
