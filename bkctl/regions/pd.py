@@ -178,7 +178,8 @@ _FLAGS |= {number: number for number in range(len(ROLES))}
 class _Peer(msgspec.Struct, gc=False):
     id: _Id
     store_id: _Id
-    role_name: _Role | None = None
+    # PD 6.5 and later print an unknown leader as {"role_name": ""}.
+    role_name: _Role | Literal[""] | None = None
     role: _Role | None = None
     is_witness: bool | None = None
     is_learner: bool | None = None
@@ -188,7 +189,7 @@ class _Peer(msgspec.Struct, gc=False):
 
         The byte is the role's number, plus the bit 0x80 for a witness.
         """
-        role = self.role if self.role_name is None else self.role_name
+        role = self.role if self.role_name in (None, "") else self.role_name
         # Older PD versions have no roles, only a learner flag.
         flags = bool(self.is_learner) if role is None else _FLAGS[role]
         return flags | Peers.WITNESS if self.is_witness else flags

@@ -60,7 +60,9 @@ def test_optional_fields_may_be_missing_or_null() -> None:
     assert parse_one(peers=None, leader=None, approximate_size=None, approximate_keys=None) == bare
 
 
-@pytest.mark.parametrize("leader", [{}, {"role_name": "Voter"}, {"id": 0, "store_id": 0}])
+@pytest.mark.parametrize(
+    "leader", [{}, {"role_name": "Voter"}, {"role_name": ""}, {"id": 0, "store_id": 0}]
+)
 def test_a_leader_without_ids_is_an_unknown_one(leader: object) -> None:
     assert parse_one(leader=leader).leader is None
 
