@@ -49,8 +49,8 @@ class PdConfig(Struct, frozen=True):
         try:
             send_to_pd(self.urls, "POST", path, content, self.tls)
         except UsageError as e:
-            # PD 7.1.0, 7.1.1 and 7.2 do not replace a group, and `default` always exists.
-            if "ErrResourceGroupAlreadyExists" not in str(e):
+            # PD 6.6 to 7.1.1, and 7.2, do not replace a group, and `default` always exists.
+            if "group already exists" not in str(e):
                 raise
             send_to_pd(self.urls, "PUT", path, content, self.tls)
 

@@ -27,7 +27,7 @@ def put_resource_group(
     if method == "PUT" and not exists:
         raise Rejected(500, "[PD:resourcemanager:ErrGroupNotExists]")
     if method == "POST" and exists and state.is_before(7, 1, 2):
-        raise Rejected(500, "[PD:resourcemanager:ErrResourceGroupAlreadyExists]")
+        raise Rejected(500, f"the {group['name']} resource group already exists")
     placement.resource_groups[group["name"]] = group
     return b"Success!"
 
