@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import UsageError
+from bkctl.regions.keyspace_names import fetch_keyspace_id
 from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import make_tls
 from bkctl.tikv import schedulers
@@ -59,6 +60,7 @@ def test_schedulers_are_paused_and_always_resumed(tmp_path: Path) -> None:
             with schedulers.paused_schedulers(cluster.pd_address, 3, told.append):
                 assert not cluster.is_normal
                 assert cluster.placement.changed["max-merge-region-keys"] == 0
+                assert cluster.placement.changed["max-pending-peer-count"] == (1 << 31) - 1
                 raise KeyboardInterrupt
 
         with pytest.raises(KeyboardInterrupt):
@@ -95,3 +97,11 @@ def test_unusable_tls_files_are_named_in_the_error(tmp_path: Path) -> None:
         UsageError, match=r"ca.pem and --key .* must contain a PEM certificate and its"
     ):
         make_tls(files.ca, files.ca, files.key)
+
+
+def test_a_pd_without_keyspace_names_is_explained(tmp_path: Path) -> None:
+    with (
+        Cluster(tmp_path, stores=1, version="6.5.10") as cluster,
+        pytest.raises(UsageError, match=r"by its ID, because PD before 6\.6"),
+    ):
+        fetch_keyspace_id(cluster.pd_address, "orders")

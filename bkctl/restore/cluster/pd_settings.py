@@ -1,6 +1,6 @@
 """Restores the TiDB settings that take effect through PD, and lists those that need SQL.
 
-    resource groups      created through PD's API
+    resource groups      created through PD's API; skipped if PD is too old to have them
     placement policies   rules created through PD's API; SQL if the cluster cannot accept them yet
     TiFlash replicas     SQL
     table attributes     SQL
@@ -14,14 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from enum import Enum
+from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.downgrade import describe_downgrade
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
@@ -40,9 +42,11 @@ from bkctl.tidb.settings.placement_policies import (
 from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
+from bkctl.tikv.release import Release
 from bkctl.tikv.transaction import Transaction
 
 _RULE_GROUPS_PER_REQUEST = 64
+_NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"
 
 
 class SettingKind(str, Enum):
@@ -62,6 +66,7 @@ class Status(str, Enum):
     PLANNED = "planned"
     RESTORED = "restored"
     MANUAL = "manual"
+    SKIPPED = "skipped"
     FAILED = "failed"
     ENABLED = "enabled"
     DISABLED = "disabled"
@@ -85,7 +90,8 @@ class SettingsReport(Struct, frozen=True):
     """The outcome of restoring a backup's TiDB settings, such as resource groups.
 
     - `settings`: the outcome for each setting.
-    - `problems`: messages about TiDB metadata in the backup that could not be read.
+    - `problems`: messages about TiDB metadata in the backup that could not be read, or that this
+      cluster does not support.
     """
 
     settings: tuple[Setting, ...]
@@ -98,10 +104,13 @@ class SettingsReport(Struct, frozen=True):
         ]
 
 
-def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSettings:
+def read_settings(
+    chain: ChainReader, windows: Sequence[KeyRange], release: Release | None
+) -> ClusterSettings:
     """Read TiDB's resource groups, placement policies and table settings from a backup chain.
 
-    Only the key ranges in `windows`, which are those being restored, are read.
+    Only the key ranges in `windows`, which are those being restored, are read. It is reported as a
+    problem if the backup's TiDB is newer than `release`, that of the target cluster.
     """
     restored = KeySet.of(windows)
 
@@ -109,7 +118,13 @@ def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSet
         for keys in restored.within(KeyRange(start, end)).ranges:
             yield from chain.pairs(keys.start_key, keys.end_key)
 
-    return read_cluster_settings(records)
+    settings = read_cluster_settings(records)
+    try:
+        if downgrade := describe_downgrade(records, release):
+            settings.problems.insert(0, downgrade)
+    except CorruptionError as e:
+        settings.problems.append(f"cannot read the version of the backup's TiDB: {e}")
+    return settings
 
 
 class SettingsRestore:
@@ -130,6 +145,11 @@ class SettingsRestore:
         found = self._found
         problems = [*found.problems, *found.unreadable_tables]
         settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
+        problems += [
+            f"the resource group {each.name} is not restored: {each.reason}"
+            for each in settings
+            if each.status is Status.SKIPPED
+        ]
         for policy_id, uses in found.policy_uses.items():
             if policy_id in found.policies:
                 settings.append(self._restore_policy(found.policies[policy_id], uses, dry_run))
@@ -196,11 +216,17 @@ class SettingsRestore:
         finally:
             transaction.roll_back()  # This does nothing after a commit.
 
+    @cached_property
+    def _has_resource_manager(self) -> bool:
+        return self._config.has_resource_manager()
+
     def _restore_group(self, group: ResourceGroup, dry_run: bool) -> Setting:
         setting = Setting(SettingKind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
-        if dry_run:
-            return setting
         try:
+            if not self._has_resource_manager:
+                return replace(setting, status=Status.SKIPPED, reason=_NO_RESOURCE_MANAGER)
+            if dry_run:
+                return setting
             self._config.put_resource_group(group.to_pd_document())
         except UsageError as e:
             return replace(setting, status=Status.FAILED, reason=str(e))

@@ -43,7 +43,7 @@ class WebServer:
                 self.end_headers()
                 self.wfile.write(content)
 
-            do_POST = do_DELETE = do_GET
+            do_POST = do_PUT = do_DELETE = do_GET
 
             def log_message(self, format: str, *args: object) -> None:
                 pass
@@ -148,12 +148,14 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
         name: values[0] for name, values in parse_qs(address.query, encoding="latin-1").items()
     }
     with state.lock:
+        if path.startswith("/resource-manager/") and state.is_before(6, 6):
+            raise LookupError(path)
         if method == "GET":
             return _get(state, placement, path, query)
         if path in placement.failing_paths:
             raise Rejected(500, "etcdserver: request timed out")
         if path == "/resource-manager/api/v1/config/group":
-            return put_resource_group(placement, json.loads(body))
+            return put_resource_group(state, placement, method, json.loads(body))
         if path == "config/placement-rule":
             return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
@@ -164,19 +166,21 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         if query.get("status") == "paused":
             return sorted(placement.paused)
         return list(placement.schedulers)
+    if path == "/resource-manager/api/v1/config/groups":
+        return list(placement.resource_groups.values())
     if path == "config":
         schedule = placement.settings | placement.changed
-        return {"schedule": schedule, "cluster-version": placement.version}
+        return {"schedule": schedule, "cluster-version": state.version}
     if path == "config/schedule":
         return placement.settings | placement.changed
     if path == "config/replicate":
         return {"enable-placement-rules": str(placement.placement_rules_enabled).lower()}
     if path == "config/cluster-version":
-        return placement.version
+        return state.version
     if path == "config/region-label/rules":
         return list(placement.rules.values())
     if path == "version":
-        return {"version": f"v{placement.version}"}
+        return {"version": f"v{state.version}"}
     if path == "gc/safepoint":
         return {"gc_safe_point": placement.safe_point, "service_gc_safe_points": []}
     if path == "stores":
@@ -212,7 +216,7 @@ def _post(
         if "ttlSecond" not in query:
             placement.settings.update(values)
         elif int(query["ttlSecond"]):
-            placement.changed.update(values)
+            placement.changed.update(_parsed(values))
         else:
             placement.changed = {k: v for k, v in placement.changed.items() if k not in values}
         return "The config is updated."
@@ -223,6 +227,15 @@ def _post(
         placement.rules.pop(unquote(name), None)
         return "Delete region label rule successfully."
     raise LookupError(path)
+
+
+def _parsed(values: dict[str, object]) -> dict[str, object]:
+    """Return the temporary settings that take effect; PD cannot parse large JSON numbers again."""
+    return {
+        name: int(value) if isinstance(value, str) and value.isdecimal() else value
+        for name, value in values.items()
+        if not isinstance(value, int) or value < 1_000_000
+    }
 
 
 def _regions(regions: list[Region]) -> object:
