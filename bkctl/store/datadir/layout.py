@@ -242,13 +242,15 @@ def _recycles(options: str) -> bool:
 
 
 def _configured_wal_dir(db_dir: Path, options: str) -> Path | None:
-    """Return the WAL directory named in the OPTIONS file if it exists and is not `db_dir`."""
+    """Return the WAL directory named in the OPTIONS file if it exists and is a separate one."""
     match = re.search(r"^\s*wal_dir=(\S.*?)\s*$", options, re.MULTILINE)
     if match is None:
         return None
     configured = db_dir / match.group(1)
     if configured.is_dir():
-        return None if configured.samefile(db_dir) else configured
+        # RocksDB 6.4 names the database's own directory. If the store was copied, that path may
+        # now hold the original or another store, whose WAL does not belong to these SST files.
+        return None if configured.samefile(db_dir) or _is_database(configured) else configured
     # RocksDB always keeps a current WAL file, and after a move its OPTIONS still name the old path.
     if configured.name == db_dir.name or any(
         re.fullmatch(r"\d+\.log", n) for n in os.listdir(db_dir)

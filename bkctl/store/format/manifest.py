@@ -10,6 +10,7 @@ fields):
     5 cursor (level, str)  6 deleted file (level, number)       9 previous log   10 min log to keep
     7, 100, 102, 103 new file: level, number, [path id: 102], size, smallest str, largest str,
         [smallest and largest sequence: from 100], [103: (tag, str)* until tag 1]
+        in 103, tag 3 is the min log to keep (8, LE), which RocksDB 6.29 records nowhere else
     200 column family id   201 family added str   202 family dropped   203 max family id
     300 records left in an atomic group          8192 and up: str, may be ignored, of these:
     8196, 8199 (in a str) a log: number, [2, synced size], 1
@@ -70,16 +71,21 @@ class HistoryBuilder:
     def __init__(self) -> None:
         self._next_file = self._start_sequence = self._flushed_to = 0
         self._named: set[int] = set()
-        self._records_min_log = False
+        self._records_min_log = self._is_min_log_in_file = False
 
-    def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
+    def add(self, numbers: Mapping[int, int], last_sequence: int, *, is_in_file: bool) -> None:
         """Take note of the WAL files that one version edit of the MANIFEST mentions.
 
         `numbers` holds the edit's numeric fields by tag, such as LOG_NUMBER. `last_sequence` is the
-        database's last sequence number after the edit.
+        database's last sequence number after the edit. `is_in_file` says that only a new file's
+        entry has the edit's MIN_LOG_TO_KEEP.
         """
+        if MIN_LOG_TO_KEEP in numbers:
+            self._records_min_log, self._is_min_log_in_file = True, is_in_file
+        elif self._is_min_log_in_file and LOG_NUMBER in numbers:
+            # A flush that writes no file may release WAL files, but has no entry to record that in.
+            self._records_min_log = False
         # The edits that describe a MANIFEST's initial state have no next file number.
-        self._records_min_log |= MIN_LOG_TO_KEEP in numbers
         if not self._next_file:
             self._next_file = numbers.get(NEXT_FILE, 0)
             self._start_sequence = self._flushed_to = last_sequence
@@ -110,6 +116,7 @@ _SAFE_IGNORE = 1 << 13
 _WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
 _VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
 _NEW_FILE_TAGS = {7, 100, 102, 103}
+_END_OF_FILE_FIELDS, _FILE_MIN_LOG = 1, 3
 
 
 class LiveFile(Struct, frozen=True):
@@ -287,7 +294,7 @@ class _StateBuilder:
                 )
             family.log_number = max(family.log_number, edit.numbers.get(LOG_NUMBER, 0))
         self._min_log_to_keep = max(self._min_log_to_keep, edit.numbers.get(MIN_LOG_TO_KEEP, 0))
-        self._logs.add(edit.numbers, self._last_sequence)
+        self._logs.add(edit.numbers, self._last_sequence, is_in_file=edit.is_min_log_in_file)
 
     def state(self) -> ManifestState:
         # A fully flushed column family releases WAL files before it records a newer number.
@@ -328,6 +335,7 @@ class _Edit(Struct):
     single_sequences: list[int] = field(default_factory=list)
     tracked: list[tuple[int, int]] = field(default_factory=list)
     logs_before: int = 0
+    is_min_log_in_file: bool = False
 
     @classmethod
     def parse(cls, record: bytes) -> _Edit:
@@ -404,9 +412,12 @@ class _Edit(Struct):
                 self.single_sequences.append(sequence)
         while tag == 103:
             custom, pos = decode_uvarint(record, pos)
-            if custom == 1:
+            if custom == _END_OF_FILE_FIELDS:
                 break
-            _, pos = _string(record, pos)
+            content, pos = _string(record, pos)
+            if custom == _FILE_MIN_LOG and MIN_LOG_TO_KEEP not in self.numbers:
+                self.numbers[MIN_LOG_TO_KEEP] = int.from_bytes(content, "little")
+                self.is_min_log_in_file = True
         self.new_files.append((number, level, size, smallest[:-8], largest[:-8], sequence))
         return pos
 
