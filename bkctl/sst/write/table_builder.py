@@ -1,6 +1,6 @@
 """Build an SST file from record batches: data blocks, index, properties and footer.
 
-The output matches RocksDB's SstFileWriter for format version 5 with CRC-32C, so RocksDB 6.29 and
+The output matches RocksDB's SstFileWriter for format version 4 with CRC-32C, so RocksDB 6.4 and
 later can ingest it: all sequence numbers are 0, and two properties allow a global sequence number
 to be assigned. `bkctl.sst.format` documents the file format.
 
@@ -32,7 +32,8 @@ from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
 from bkctl.sst.write.block_reuse import BlockRows, find_reusable_blocks, from_row
 
-FORMAT_VERSION = 5
+# The newest format that TiKV up to 6.1 reads. Format 5 changes only filters, which are not written.
+FORMAT_VERSION = 4
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2

@@ -32,7 +32,7 @@ def test_a_backup_is_shown_in_full(repository: Path, sample_store: SampleStore) 
     assert f"{sample_store.made.full_at_mid.kvs:,} kvs" in told
     for heading in ("cf ", "region  epoch", "file "):
         assert f"\n{heading}" in told
-    assert "ZSTD, format version 5, crc32c" in told
+    assert "ZSTD, format version 4, crc32c" in told
     assert "8 of 8 ranges done" in told
 
 
@@ -52,7 +52,7 @@ def test_one_json_document(repository: Path, sample_store: SampleStore) -> None:
     assert sum(family["total_kvs"] for family in document["families"]) == made.kvs
     assert sum(region["total_kvs"] for region in document["regions"]) == made.kvs
     assert {family["cf"] for family in document["families"]} == {"default", "write"}
-    assert document["table_format"] == {"codec": "ZSTD", "format_version": 5, "checksum": "crc32c"}
+    assert document["table_format"] == {"codec": "ZSTD", "format_version": 4, "checksum": "crc32c"}
     assert document["report"]["status"] == "ok"
     assert document["compression_ratio"] == round(made.bytes / document["size"], 2)
     sizes = [entry["size"] for entry in document["largest_files"]]

@@ -111,7 +111,7 @@ def test_a_file_is_valid_and_rocksdb_ingests_it(
         sst = SstReader(reader, "a.sst")
         assert list(sst.entries()) == records
         properties = sst.properties
-    assert (properties.num_entries, properties.format_version) == (20_000, 5)
+    assert (properties.num_entries, properties.format_version) == (20_000, 4)
     assert properties.raw_key_size == sum(len(key) + 8 for key, _ in records)
     assert properties.raw_value_size == sum(len(value) for _, value in records)
     db = Rdict(str(tmp_path / "db"), Options(raw_mode=True))

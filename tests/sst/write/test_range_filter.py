@@ -65,7 +65,7 @@ def test_the_codec_and_the_format_stay(codec: str, tmp_path: Path) -> None:
     with FileReader(path) as before, FileReader(part) as after:
         old, new = SstReader(before, "f"), SstReader(after, "p")
         assert new.properties.compression_name == old.properties.compression_name
-        assert new.footer.format_version == 5
+        assert new.footer.format_version == 4
 
 
 def test_corruption_names_the_file_and_leaves_no_output(tmp_path: Path) -> None:
