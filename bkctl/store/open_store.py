@@ -14,7 +14,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
+from bkctl.sst.format.corruption import located
 from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.footer import FOOTER_SIZE, parse_footer
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.datadir.last_write import last_write
@@ -200,9 +202,22 @@ class Source:
                     with snapshot.replaying() as folder:
                         self._replayer.replay(folder, self.path)
                 self._identify()
-        except BaseException:
-            self.close()
+        except BaseException as e:
+            with contextlib.closing(self):
+                if isinstance(e, CorruptionError) and "format_version" in str(e):
+                    self._check_footers()
             raise
+
+    def _check_footers(self) -> None:
+        """Raise an error for the first SST file whose footer is corrupt or has a newer format.
+
+        RocksDB reports both as corruption.
+        """
+        for file in self.live_files():
+            with self.open_live(file) as reader:
+                offset = max(0, reader.size - FOOTER_SIZE)
+                with located(str(self.path / file.name), offset):
+                    parse_footer(reader.read_at(offset, reader.size - offset), reader.size)
 
     def _note_lost_ident(self) -> None:
         """Give up the Region records if they may be useless because the store's ID is lost."""

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 
 
 class Damage(Struct, frozen=True):
@@ -28,11 +28,13 @@ class Damage(Struct, frozen=True):
 
 @contextmanager
 def located(file: str, offset: int) -> Iterator[None]:
-    """Prefix any CorruptionError raised within the block with the file name and offset."""
+    """Prefix a CorruptionError or SourceError raised in the block with the file name and offset."""
     try:
         yield
     except CorruptionError as e:
         raise CorruptionError(str(Damage(file, offset, str(e)))) from None
+    except SourceError as e:
+        raise SourceError(str(Damage(file, offset, str(e)))) from None
 
 
 class DamageList:

@@ -24,7 +24,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.sst.format.checksums import ChecksumType, context_modifier, stored_checksum
 
 BLOCK_TRAILER_SIZE = 5
@@ -122,7 +122,8 @@ def encode_footer(
 def parse_footer(tail: bytes, file_size: int) -> Footer:
     """Parse the footer from `tail`, the file's last 53 bytes (or all of a shorter file).
 
-    Raise CorruptionError if the footer is missing or corrupt, or its format is newer than 6.
+    Raise CorruptionError if the footer is missing or corrupt. Raise SourceError if its format is
+    newer than 6 and its checksum shows that the version number is not corrupt.
     """
     magic = tail[-8:]
     if magic == _LEGACY_MAGIC and len(tail) >= LEGACY_FOOTER_SIZE:
@@ -138,10 +139,13 @@ def parse_footer(tail: bytes, file_size: int) -> Footer:
     raw = tail[-FOOTER_SIZE:]
     version = int.from_bytes(raw[-12:-8], "little")
     if not 1 <= version <= MAX_FORMAT_VERSION:
-        raise CorruptionError(
+        problem = (
             f"unsupported SST format version {version} (bkctl reads versions 1 to "
             f"{MAX_FORMAT_VERSION})"
         )
+        if version and _has_valid_checksum(raw, file_size - FOOTER_SIZE):
+            raise SourceError(f"{problem}; use a newer bkctl")
+        raise CorruptionError(problem)
     try:
         checksum_type = ChecksumType(raw[0])
     except ValueError:
@@ -172,6 +176,18 @@ def _with_handles(offset: int, version: int, checksum_type: ChecksumType, handle
     return footer
 
 
+def _footer_checksum(raw: bytes, offset: int, checksum_type: ChecksumType) -> int:
+    """Compute the checksum of a footer of format 6 or later."""
+    computed = stored_checksum(checksum_type, raw[:5] + bytes(4) + raw[9:])
+    return (computed + context_modifier(int.from_bytes(raw[9:13], "little"), offset)) & 0xFFFFFFFF
+
+
+def _has_valid_checksum(raw: bytes, offset: int) -> bool:
+    if raw[1:5] != _EXTENDED_MAGIC or not ChecksumType.NONE < raw[0] <= max(ChecksumType):
+        return False
+    return _footer_checksum(raw, offset, ChecksumType(raw[0])) == int.from_bytes(raw[5:9], "little")
+
+
 def _with_context(raw: bytes, offset: int, version: int, checksum_type: ChecksumType) -> Footer:
     if raw[1:5] != _EXTENDED_MAGIC:
         raise CorruptionError(
@@ -184,8 +200,7 @@ def _with_context(raw: bytes, offset: int, version: int, checksum_type: Checksum
             "the file is corrupt: the SST footer's base context checksum is 0, which RocksDB "
             "never writes"
         )
-    computed = stored_checksum(checksum_type, raw[:5] + bytes(4) + raw[9:])
-    computed = (computed + context_modifier(base, offset)) & 0xFFFFFFFF
+    computed = _footer_checksum(raw, offset, checksum_type)
     if computed != stored:
         raise CorruptionError(
             f"the SST file is corrupt: the footer's checksum is {stored:08x}, but the checksum of "

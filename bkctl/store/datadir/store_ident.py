@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.codec.tso import physical_ms
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, SourceError, UsageError
 
 IDENT_KEY = b"\x01\x01"
 _RAW_START, _RAW_END = b"r", b"s"
@@ -62,7 +62,10 @@ def clip_to_raw_keys(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
 
 
 def parse_store_ident(value: bytes, source: Path) -> StoreIdent:
-    """Parse a StoreIdent value; raise CorruptionError, naming `source`, if it is invalid."""
+    """Parse a StoreIdent value; raise CorruptionError, naming `source`, if it is invalid.
+
+    Raise SourceError if the API version is unknown.
+    """
     # Imported late: most users of this module need only the API version constants.
     from bkctl.codec.proto import raft_serverpb_pb2
     from bkctl.codec.proto.strict import parse
@@ -74,7 +77,8 @@ def parse_store_ident(value: bytes, source: Path) -> StoreIdent:
             f"{source}: the store's identity record (StoreIdent) is corrupt ({e})"
         ) from None
     if ident.api_version not in API_NAMES:
-        raise CorruptionError(
-            f"{source}: unknown API version {ident.api_version} in the store's identity record"
+        raise SourceError(
+            f"{source}: unknown API version {ident.api_version} in the store's identity record "
+            "(bkctl reads V1, V1TTL and V2); use a newer bkctl"
         )
     return StoreIdent(ident.cluster_id, ident.store_id, ident.api_version)

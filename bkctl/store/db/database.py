@@ -15,6 +15,7 @@ from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.db.rocksdb_options import rocksdb_options
 from bkctl.store.scan.rocksdb_scan import LimitedScan, RecordScan, Scan
 from bkctl.store.titan.manifest import FOLDER
+from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
 
 if TYPE_CHECKING:
     # Imported only for batch scans: they load NumPy, which inspecting a store does not need.
@@ -204,6 +205,8 @@ class Database:
             )
         if exhausted_resource := shortage_in_message(text):
             return StorageError(f"{self._source}: the store cannot be read: {exhausted_resource}")
+        if is_merge_failure(text):
+            return merge_rewrite_error(self._source)
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):
             text = text.removeprefix("Corruption: ")

@@ -69,8 +69,8 @@ def parse_header(data: bytes, path: Path) -> EnvelopeHeader:
         )
     if data[0] not in (PLAIN_VERSION, LOG_VERSION):
         raise CorruptionError(
-            f"{path}: the encryption dictionary has unknown version {data[0]}: it is corrupt, "
-            "or was written by a newer TiKV"
+            f"{path}: the encryption dictionary has unknown version {data[0]} (bkctl reads "
+            "versions 1 and 2): it is corrupt, or was written by a newer TiKV"
         )
     crc32, size = int.from_bytes(data[4:8], "big"), int.from_bytes(data[8:HEADER_SIZE], "big")
     return EnvelopeHeader(data[0], crc32, size)

@@ -157,7 +157,7 @@ class FileDictionary:
                 f"{self.path}: the file dictionary, TiKV's list of encrypted files, is corrupt: {e}"
             ) from None
         if has_unknown_fields(dictionary):
-            raise CorruptionError(
+            raise SourceError(
                 f"{self.path}: the file dictionary has fields that bkctl does not know; it "
                 "was probably written by a newer TiKV"
             )

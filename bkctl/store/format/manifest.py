@@ -28,7 +28,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.log import read_records, split_into_blocks
 from bkctl.codec.varint import decode_uvarint
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.format.version_state import FAMILY, Edits, Span
 
 # A MANIFEST also implies which WAL files must exist, and with which write they start.
@@ -116,7 +116,9 @@ _SAFE_IGNORE = 1 << 13
 _WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
 _VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
 _NEW_FILE_TAGS = {7, 100, 102, 103}
-_END_OF_FILE_FIELDS, _FILE_MIN_LOG = 1, 3
+_END_OF_FILE_FIELDS, _FILE_MIN_LOG, _FILE_PATH_ID = 1, 3, 65
+# The bit that marks a field of a new file that readers must understand.
+_FILE_FIELD_REQUIRED = 1 << 6
 
 
 class LiveFile(Struct, frozen=True):
@@ -204,15 +206,16 @@ def read_manifest(
     """Return the state described by a MANIFEST, given as bytes or as a sequence of blocks.
 
     `path` is shown in errors. Raise CorruptionError for a corrupt or invalid record. Raise
-    TornTailError for a truncated final record, unless `torn_tail_ok` is set.
+    TornTailError for a truncated final record, unless `torn_tail_ok` is set. Raise SourceError for
+    a record that has a valid checksum but an unsupported field.
     """
     builder = _StateBuilder()
     blocks = split_into_blocks(content) if isinstance(content, bytes) else content
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
             builder.apply(record)
-        except CorruptionError as e:
-            raise CorruptionError(f"{path}: {e}") from None
+        except (CorruptionError, SourceError) as e:
+            raise type(e)(f"{path}: {e}") from None
     return builder.state()
 
 
@@ -374,10 +377,7 @@ class _Edit(Struct):
             if tag in (_WAL_ADDITION_2, _WAL_DELETION_2):
                 self._log_edit(content, tag, 0)
         else:
-            raise CorruptionError(
-                f"unsupported MANIFEST version edit with tag {tag}: the store uses RocksDB blob "
-                "files, or was written by a newer RocksDB"
-            )
+            raise _unsupported(f"version edit with tag {tag}")
         return pos
 
     def _log_edit(self, record: bytes, tag: int, pos: int) -> int:
@@ -388,10 +388,7 @@ class _Edit(Struct):
         size = 0
         while (custom := decode_uvarint(record, pos))[0] != 1:
             if custom[0] != 2:
-                raise CorruptionError(
-                    "the file is corrupt or from a newer RocksDB: a WAL entry in the MANIFEST "
-                    f"has the unknown field {custom[0]}"
-                )
+                raise _unsupported(f"WAL entry with field {custom[0]}")
             size, pos = decode_uvarint(record, custom[1])
         self.tracked.append((number, size))
         return custom[1]
@@ -414,12 +411,21 @@ class _Edit(Struct):
             custom, pos = decode_uvarint(record, pos)
             if custom == _END_OF_FILE_FIELDS:
                 break
+            if custom & _FILE_FIELD_REQUIRED and custom != _FILE_PATH_ID:
+                raise _unsupported(f"file entry with field {custom}")
             content, pos = _string(record, pos)
             if custom == _FILE_MIN_LOG and MIN_LOG_TO_KEEP not in self.numbers:
                 self.numbers[MIN_LOG_TO_KEEP] = int.from_bytes(content, "little")
                 self.is_min_log_in_file = True
         self.new_files.append((number, level, size, smallest[:-8], largest[:-8], sequence))
         return pos
+
+
+def _unsupported(what: str) -> SourceError:
+    return SourceError(
+        f"unsupported MANIFEST {what}: bkctl reads the MANIFESTs of RocksDB 6 to 10 without "
+        "RocksDB's own blob files; use a newer bkctl"
+    )
 
 
 def _string(record: bytes, pos: int) -> tuple[bytes, int]:

@@ -190,7 +190,7 @@ def _check_readable(sst: SstReader) -> None:
     if properties.num_merge_operands:
         raise UnreadableError(
             f"{sst.name}: cannot read the SST file directly: it holds merge operands, which "
-            "bkctl's built-in reader does not support"
+            "bkctl's built-in reader does not support (Titan's gc-merge-rewrite writes them)"
         )
 
 

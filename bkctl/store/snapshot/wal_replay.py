@@ -13,6 +13,7 @@ from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
 from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
+from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
 
 FLUSH_BUFFER = 16 << 20
 """The memtable size in bytes at which a column family is flushed to an SST file."""
@@ -112,6 +113,8 @@ def _flush(db_dir: Path, source: Path) -> None:
                 f"{db_dir}: the write-ahead log cannot be replayed in this temporary directory: "
                 f"{shortage} (--work-dir sets another directory)"
             ) from None
+        if is_merge_failure(text):
+            raise merge_rewrite_error(source) from None
         text = text.replace(str(db_dir), str(source))
         if "blob index" in text and not (db_dir / FOLDER).is_dir():
             text += (

@@ -22,6 +22,7 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.titan.blob_file import MAX_RECORD_SIZE, BlobFile, plain_size
 from bkctl.store.titan.blob_index import BlobIndexes
 from bkctl.store.titan.manifest import blob_name
+from bkctl.store.titan.merge_rewrite import DELETION_MARKER, merge_rewrite_error
 from bkctl.store.titan.stored import StoredValues
 
 _OPEN_FILES = 64
@@ -168,6 +169,8 @@ class Blobs:
         return opened[1]
 
     def _opened(self, number: int, key: bytes) -> tuple[FileReader, BlobFile]:
+        if number == DELETION_MARKER:
+            raise merge_rewrite_error(self._display_dir.parent)
         name = blob_name(number)
         if not (self._folder / name).exists():
             raise CorruptionError(f"{self._display_dir / name}: {self._why_missing(key)}")

@@ -23,7 +23,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.log import read_records
 from bkctl.codec.varint import decode_uvarint
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 
 FOLDER = "titandb"
 """The subdirectory of the database directory in which Titan keeps its files."""
@@ -62,14 +62,15 @@ def read_titan_manifest(
     """Return the live blob files in titandb's MANIFEST, given as log `blocks`, sorted by number.
 
     `path` is shown in errors. Raise CorruptionError for a corrupt or invalid record. Raise
-    TornTailError for a truncated final record, unless `torn_tail_ok` is set.
+    TornTailError for a truncated final record, unless `torn_tail_ok` is set. Raise SourceError for
+    a record that has a valid checksum but an unsupported tag.
     """
     edits = _Edits()
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
             edits.add(record)
-        except CorruptionError as e:
-            raise CorruptionError(f"{path}: {e}") from None
+        except (CorruptionError, SourceError) as e:
+            raise type(e)(f"{path}: {e}") from None
     return edits.files(path)
 
 
@@ -89,6 +90,11 @@ class _Edits(Struct):
                 file, pos = _added_file(record, tag, pos)
                 added.append(file)
                 continue
+            if tag not in (_NEXT_FILE, _FAMILY, _DELETED):
+                raise SourceError(
+                    f"unsupported version edit with tag {tag} in Titan's MANIFEST (bkctl reads "
+                    "tags 1 and 10 to 14); use a newer bkctl"
+                )
             number, pos = decode_uvarint(record, pos)
             if tag == _NEXT_FILE:
                 if number < (self.next_file or 0):
@@ -99,13 +105,8 @@ class _Edits(Struct):
                 self.next_file = number
             elif tag == _FAMILY:
                 family_id = number
-            elif tag == _DELETED:
-                self.deleted.add(number)
             else:
-                raise CorruptionError(
-                    f"unsupported version edit with tag {tag} in Titan's MANIFEST; it was "
-                    "probably written by a newer Titan"
-                )
+                self.deleted.add(number)
         for number, size, smallest, largest in added:
             # If a number is added twice, the first entry wins.
             meta = BlobFileMeta(number, size, family_id, smallest, largest)

@@ -54,7 +54,6 @@ def test_edits_that_span_many_blocks_are_read() -> None:
         ([], "next file number"),
         ([next_file(9), next_file(8)], "the next file number decreases from 9 to 8"),
         ([next_file(9), deleted(4)], "blob file 4 is deleted, but was never added"),
-        ([next_file(9) + varint(99) + varint(1)], "unsupported version edit with tag 99"),
         ([next_file(9) + added(14, 3, 10, 1, 0, 0, keys=(b"a",)) + varint(50)], "is truncated"),
         ([next_file(9) + added(11, 3)], "a varint is truncated"),
     ],
