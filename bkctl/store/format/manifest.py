@@ -10,6 +10,7 @@ fields):
     5 cursor (level, str)  6 deleted file (level, number)       9 previous log   10 min log to keep
     7, 100, 102, 103 new file: level, number, [path id: 102], size, smallest str, largest str,
         [smallest and largest sequence: from 100], [103: (tag, str)* until tag 1]
+        in 103, tag 3 is the min log to keep (8, LE), which RocksDB 6.29 records nowhere else
     200 column family id   201 family added str   202 family dropped   203 max family id
     300 records left in an atomic group          8192 and up: str, may be ignored, of these:
     8196, 8199 (in a str) a log: number, [2, synced size], 1
@@ -27,7 +28,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.log import read_records, split_into_blocks
 from bkctl.codec.varint import decode_uvarint
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.format.version_state import FAMILY, Edits, Span
 
 # A MANIFEST also implies which WAL files must exist, and with which write they start.
@@ -70,16 +71,21 @@ class HistoryBuilder:
     def __init__(self) -> None:
         self._next_file = self._start_sequence = self._flushed_to = 0
         self._named: set[int] = set()
-        self._records_min_log = False
+        self._records_min_log = self._is_min_log_in_file = False
 
-    def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
+    def add(self, numbers: Mapping[int, int], last_sequence: int, *, is_in_file: bool) -> None:
         """Take note of the WAL files that one version edit of the MANIFEST mentions.
 
         `numbers` holds the edit's numeric fields by tag, such as LOG_NUMBER. `last_sequence` is the
-        database's last sequence number after the edit.
+        database's last sequence number after the edit. `is_in_file` says that only a new file's
+        entry has the edit's MIN_LOG_TO_KEEP.
         """
+        if MIN_LOG_TO_KEEP in numbers:
+            self._records_min_log, self._is_min_log_in_file = True, is_in_file
+        elif self._is_min_log_in_file and LOG_NUMBER in numbers:
+            # A flush that writes no file may release WAL files, but has no entry to record that in.
+            self._records_min_log = False
         # The edits that describe a MANIFEST's initial state have no next file number.
-        self._records_min_log |= MIN_LOG_TO_KEEP in numbers
         if not self._next_file:
             self._next_file = numbers.get(NEXT_FILE, 0)
             self._start_sequence = self._flushed_to = last_sequence
@@ -110,6 +116,9 @@ _SAFE_IGNORE = 1 << 13
 _WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
 _VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
 _NEW_FILE_TAGS = {7, 100, 102, 103}
+_END_OF_FILE_FIELDS, _FILE_MIN_LOG, _FILE_PATH_ID = 1, 3, 65
+# The bit that marks a field of a new file that readers must understand.
+_FILE_FIELD_REQUIRED = 1 << 6
 
 
 class LiveFile(Struct, frozen=True):
@@ -197,15 +206,16 @@ def read_manifest(
     """Return the state described by a MANIFEST, given as bytes or as a sequence of blocks.
 
     `path` is shown in errors. Raise CorruptionError for a corrupt or invalid record. Raise
-    TornTailError for a truncated final record, unless `torn_tail_ok` is set.
+    TornTailError for a truncated final record, unless `torn_tail_ok` is set. Raise SourceError for
+    a record that has a valid checksum but an unsupported field.
     """
     builder = _StateBuilder()
     blocks = split_into_blocks(content) if isinstance(content, bytes) else content
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
             builder.apply(record)
-        except CorruptionError as e:
-            raise CorruptionError(f"{path}: {e}") from None
+        except (CorruptionError, SourceError) as e:
+            raise type(e)(f"{path}: {e}") from None
     return builder.state()
 
 
@@ -287,7 +297,7 @@ class _StateBuilder:
                 )
             family.log_number = max(family.log_number, edit.numbers.get(LOG_NUMBER, 0))
         self._min_log_to_keep = max(self._min_log_to_keep, edit.numbers.get(MIN_LOG_TO_KEEP, 0))
-        self._logs.add(edit.numbers, self._last_sequence)
+        self._logs.add(edit.numbers, self._last_sequence, is_in_file=edit.is_min_log_in_file)
 
     def state(self) -> ManifestState:
         # A fully flushed column family releases WAL files before it records a newer number.
@@ -328,6 +338,7 @@ class _Edit(Struct):
     single_sequences: list[int] = field(default_factory=list)
     tracked: list[tuple[int, int]] = field(default_factory=list)
     logs_before: int = 0
+    is_min_log_in_file: bool = False
 
     @classmethod
     def parse(cls, record: bytes) -> _Edit:
@@ -366,10 +377,7 @@ class _Edit(Struct):
             if tag in (_WAL_ADDITION_2, _WAL_DELETION_2):
                 self._log_edit(content, tag, 0)
         else:
-            raise CorruptionError(
-                f"unsupported MANIFEST version edit with tag {tag}: the store uses RocksDB blob "
-                "files, or was written by a newer RocksDB"
-            )
+            raise _unsupported(f"version edit with tag {tag}")
         return pos
 
     def _log_edit(self, record: bytes, tag: int, pos: int) -> int:
@@ -380,10 +388,7 @@ class _Edit(Struct):
         size = 0
         while (custom := decode_uvarint(record, pos))[0] != 1:
             if custom[0] != 2:
-                raise CorruptionError(
-                    "the file is corrupt or from a newer RocksDB: a WAL entry in the MANIFEST "
-                    f"has the unknown field {custom[0]}"
-                )
+                raise _unsupported(f"WAL entry with field {custom[0]}")
             size, pos = decode_uvarint(record, custom[1])
         self.tracked.append((number, size))
         return custom[1]
@@ -404,11 +409,23 @@ class _Edit(Struct):
                 self.single_sequences.append(sequence)
         while tag == 103:
             custom, pos = decode_uvarint(record, pos)
-            if custom == 1:
+            if custom == _END_OF_FILE_FIELDS:
                 break
-            _, pos = _string(record, pos)
+            if custom & _FILE_FIELD_REQUIRED and custom != _FILE_PATH_ID:
+                raise _unsupported(f"file entry with field {custom}")
+            content, pos = _string(record, pos)
+            if custom == _FILE_MIN_LOG and MIN_LOG_TO_KEEP not in self.numbers:
+                self.numbers[MIN_LOG_TO_KEEP] = int.from_bytes(content, "little")
+                self.is_min_log_in_file = True
         self.new_files.append((number, level, size, smallest[:-8], largest[:-8], sequence))
         return pos
+
+
+def _unsupported(what: str) -> SourceError:
+    return SourceError(
+        f"unsupported MANIFEST {what}: bkctl reads the MANIFESTs of RocksDB 6 to 10 without "
+        "RocksDB's own blob files; use a newer bkctl"
+    )
 
 
 def _string(record: bytes, pos: int) -> tuple[bytes, int]:
