@@ -37,7 +37,8 @@ def running_tidb() -> Iterator[Server]:
             server = connected(process, port, log)
             server.status_port = status_port
             server.rows(f"SET GLOBAL time_zone = '{TIME_ZONE}'")
-            server.rows("SET GLOBAL tidb_enable_check_constraint = ON")
+            if server.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_check_constraint'"):
+                server.rows("SET GLOBAL tidb_enable_check_constraint = ON")
             yield server
             server.close()
         finally:

@@ -138,6 +138,30 @@ def test_incremental_backup_after_gc_removed_deletes(cluster, chain, tmp_path):
     assert not any(tmp_path.rglob("backupmeta"))
 
 
+def test_missing_wal_file_is_never_a_silent_loss(cluster, tmp_path):
+    if cluster.settings.stores > 1:
+        pytest.skip("other replicas would repair the store")
+    with cluster.sql() as sql:
+        workload.change_rows(sql)
+        workload.change_rows(sql)
+        truth = sql.truth()
+    cluster.kill(cluster.store_names)
+
+    logs = sorted(cluster.stores[0].glob("db/*.log"))
+    for log in {logs[0], logs[len(logs) // 2]} - {logs[-1]}:
+        options = ("--storage", tmp_path / log.stem, "--end-ts", truth.ts)
+        aside = log.rename(cluster.home / log.name)
+        try:
+            done = run_bkctl("backup", *cluster.db_options, *options, exit_code=None)
+        finally:
+            aside.rename(log)
+        if done.returncode == 0:
+            assert_backup_equals(truth, tmp_path / log.stem)
+        else:
+            assert "missing" in done.stderr
+            assert not any((tmp_path / log.stem).rglob("backupmeta"))
+
+
 def test_backup_from_the_disks_after_kill(cluster, chain, tmp_path):
     with Transfers(cluster) as transfers:
         with cluster.sql() as sql:

@@ -30,7 +30,10 @@ _SCHEMA = (
     """CREATE TABLE kinds (id BIGINT AUTO_RANDOM PRIMARY KEY, u BIGINT UNSIGNED, d DOUBLE, day DATE,
        moment DATETIME(6), stamp TIMESTAMP(3) NULL, span TIME(2), y YEAR, bits BIT(12),
        one ENUM('a', 'b'), some SET('x', 'y'), note TEXT)""",
-    "CREATE TABLE tickets (id INT AUTO_INCREMENT PRIMARY KEY, note VARCHAR(20)) AUTO_ID_CACHE 1",
+    """CREATE TABLE tickets (id INT AUTO_INCREMENT, note VARCHAR(20), PRIMARY KEY (id) CLUSTERED)
+       AUTO_ID_CACHE 1""",
+    """CREATE TABLE visits (id INT AUTO_INCREMENT, note VARCHAR(20), PRIMARY KEY (id) NONCLUSTERED)
+       AUTO_ID_CACHE 1""",
     "CREATE SEQUENCE numbers CACHE 10",
     "CREATE VIEW rich AS SELECT id FROM shop.accounts WHERE balance > 1000",
     "CREATE USER reader IDENTIFIED BY 'secret'",
@@ -66,7 +69,8 @@ def _insert_rows(sql: Session, size: int) -> None:
     sql.insert("shop.documents", documents)
     orders = [(rng.randrange(2015, 2025), rng.randrange(10**6) / 100) for _ in range(5 * size)]
     sql.insert("shop.orders (year, price)", orders)
-    sql.insert("shop.tickets (note)", [(f"ticket {n}",) for n in range(size)])
+    for table in ("tickets", "visits"):
+        sql.insert(f"shop.{table} (note)", [(f"note {n}",) for n in range(size)])
     times = ("2024-02-29", "2024-02-29 23:59:59.000001", "2001-02-03 04:05:06.789", "-838:00:00.5")
     kinds = [(2**64 - 1, rng.random(), *times, 2155, 0xABC, "b", "x,y", "a \"b\", 'c'\\\n\0😀")]
     columns = "u, d, day, moment, stamp, span, y, bits, one, some, note"
@@ -98,13 +102,16 @@ def change_schema(sql: Session) -> None:
 
 def assert_accepts_new_rows(sql: Session, database: str) -> None:
     """Assert that the ID counters continue after the restored rows."""
-    for table, column in (("orders", "year"), ("tickets", "note"), ("kinds", "y")):
-        sql.run(f"INSERT INTO {database}.{table} ({column}) VALUES (2024)")
-        query = f"SELECT COUNT(*) FROM {database}.{table} WHERE id = LAST_INSERT_ID()"
-        assert sql.number(query) == 1
-    rows = sql.number(f"SELECT COUNT(*) FROM {database}.ledger")
-    sql.run(f"INSERT INTO {database}.ledger VALUES (0, 0, 0, 0)")
-    assert sql.number(f"SELECT COUNT(*) FROM {database}.ledger USE INDEX ()") == rows + 1
+    columns = {"orders": "year", "tickets": "note", "visits": "note", "kinds": "y", "ledger": "id"}
+    for name, column in columns.items():
+        table = f"{database}.{name}"
+        # A row ID that is allocated again would replace a row without an error.
+        count_rows = f"SELECT COUNT(*) FROM {table} USE INDEX ()"
+        rows = sql.number(count_rows)
+        sql.run(f"INSERT INTO {table} ({column}) VALUES (2024)")
+        assert sql.number(count_rows) == rows + 1, table
+        if name != "ledger":
+            assert sql.number(f"SELECT COUNT(*) FROM {table} WHERE id = LAST_INSERT_ID()") == 1
     assert sql.number(f"SELECT NEXTVAL({database}.numbers)") > 1
 
 

@@ -20,6 +20,7 @@ _READERS = {
 }
 _OWN_WRITER = "bkctl "
 _READS_BARE_DATABASES = "6.1"
+_HAS_RESTORE_TXN = "7.1"
 
 
 def is_own(br_version: str) -> bool:
@@ -48,6 +49,8 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
     `has_bare_database` means that the backup has a database without tables. Older br versions fail
     on such a database, because they try to parse its empty table JSON.
     """
+    if layout == TXN:
+        return _HAS_RESTORE_TXN
     return _READS_BARE_DATABASES if layout == FULL and has_bare_database else ""
 
 

@@ -18,7 +18,6 @@ from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.restore.plan import RestorePlan
-from bkctl.sst.write.table_builder import FORMAT_VERSION
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tikv.api_version import api_version_of
@@ -27,7 +26,8 @@ from bkctl.tikv.reading import Pairs, pairs_at, raw_pairs
 from bkctl.tikv.release import Release, oldest_release
 from bkctl.tikv.tikv import StoreClient
 
-# Earlier releases have RocksDB 6.4, which reads SST format versions up to 4.
+# Earlier releases have RocksDB 6.4, which reads SST format versions up to 4. Backups that br or
+# bkctl 0.4 took can have format 5, and their files are ingested unchanged where possible.
 _FIRST_RELEASE = Release(6, 3)
 
 
@@ -133,7 +133,7 @@ def check_layout(pd: PdClient, layout: Layout) -> None:
     if release is not None and release < _FIRST_RELEASE:
         raise UsageError(
             f"cannot restore: the cluster has a store of TiKV {release}, which crashes on SST "
-            f"files of format version {FORMAT_VERSION}. Restore into a cluster of TiKV "
+            "files of format version 5. Restore into a cluster of TiKV "
             f"{_FIRST_RELEASE} or later"
         )
     found, expected = api_version_of(pd), layout.api_version

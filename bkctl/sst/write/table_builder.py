@@ -32,7 +32,7 @@ from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
 from bkctl.sst.write.block_reuse import BlockRows, find_reusable_blocks, from_row
 
-# The newest format that TiKV up to 6.1 reads. Format 5 changes only filters, which are not written.
+# The newest format that TiKV up to 6.2 reads. Format 5 changes only filters, which are not written.
 FORMAT_VERSION = 4
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C

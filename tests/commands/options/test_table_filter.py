@@ -299,7 +299,10 @@ def test_incremental_differences_are_reported_with_table_names(
 
 def test_schemas_can_be_omitted_or_required(shop: Shop, tmp_path: Path) -> None:
     backup(shop, tmp_path, "--end-ts", shop.first_ts, "--name", "without", "--no-schemas")
-    assert "txn (br restore txn)" in bkctl("show", "without", "--storage", tmp_path).stdout
+    assert (
+        "txn (br restore txn of br 7.1 or newer)"
+        in bkctl("show", "without", "--storage", tmp_path).stdout
+    )
     source = ("--db", shop.path, "--region-map", "store", "--storage", tmp_path)
     outcome = bkctl("backup", *source, "--schemas", "--end-key", "6D", "--end-ts", shop.first_ts)
     assert outcome.code == 2

@@ -28,7 +28,7 @@ def test_a_backup_is_shown_in_full(repository: Path, sample_store: SampleStore) 
     told = outcome.stdout
     assert told.startswith("full: complete\n")
     assert f"(TSO {MID_TS})" in told
-    assert "txn (br restore txn)\n" in told
+    assert "txn (br restore txn of br 7.1 or newer)\n" in told
     assert f"{sample_store.made.full_at_mid.kvs:,} kvs" in told
     for heading in ("cf ", "region  epoch", "file "):
         assert f"\n{heading}" in told
