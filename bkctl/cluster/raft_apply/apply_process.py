@@ -35,15 +35,12 @@ from bkctl.cluster.raft_apply.rescued_log import LogDoubts, return_unusable_entr
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.wal_refill import Refill, Span, applied_indexes
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
-from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
-from bkctl.cluster.raft_log.log_file import LogFileReader, OpenFile, PlainFile
-from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
+from bkctl.cluster.raft_log.pin import pin_raft_log
 from bkctl.cluster.raft_log.salvage import SalvagedLog, lost_log, salvage_log
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
-from bkctl.errors import CorruptionError, SourceError, StorageError
-from bkctl.store.datadir.layout import locate
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.datadir.memfd import memory_folder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_ident
@@ -238,18 +235,15 @@ class Applying:
 
     def _pin(self, request: PinLog, at_rest: AtRest | None) -> _PinnedLog:
         folder = request.folder
-        opened: OpenFile = PlainFile
-        if at_rest is not None:
-            opened = functools.partial(_open_encrypted, at_rest)
-            if request.is_live:
-                folder = self._resources.enter_context(memory_folder(folder.parent, _COPY_BYTES))
+        if at_rest is not None and request.is_live and isinstance(request.place, EnginePlace):
+            folder = self._resources.enter_context(memory_folder(folder.parent, _COPY_BYTES))
         try:
             files = pin_raft_log(
                 request.place,
                 folder,
                 is_live=request.is_live,
                 point_in_time=request.point_in_time and not request.salvages,
-                open_file=opened,
+                at_rest=at_rest,
             )
         except (CorruptionError, SourceError) as e:
             if not request.salvages:
@@ -271,52 +265,6 @@ def _open_keys(place: AtRestPlace | None) -> AtRest | None:
         lambda message: None,
         repairs=[] if place.salvages else None,
     )
-
-
-def pin_raft_log(
-    place: EnginePlace | RocksPlace,
-    folder: Path,
-    *,
-    is_live: bool,
-    point_in_time: bool = False,
-    open_file: OpenFile = PlainFile,
-) -> PinnedRaftLog:
-    """Take a snapshot of the Raft log at `place`, and return it for later reading.
-
-    Call this after snapshotting the KV store, so that no write is missed.
-
-    - `folder`: a private directory for temporary files.
-    - `is_live`: whether a process has the store open.
-    - `point_in_time`: whether to keep the data before corruption at the end of the log, as TiKV
-      does, instead of failing.
-    - `open_file`: the function that opens (and if necessary decrypts) Raft Engine's files.
-
-    Raise SourceError for unreadable files, CorruptionError for missing or corrupt files, and
-    StorageError if `folder` runs out of space.
-    """
-    if isinstance(place, EnginePlace):
-        return PinnedRaftEngine(
-            place.folders,
-            copy_to=folder if is_live else None,
-            point_in_time=point_in_time,
-            open_file=open_file,
-        )
-    layout = locate(place.path, place.wal_dir)
-    if open_file is not PlainFile or layout.at_rest is not None:
-        raise SourceError(
-            f"{place.path}: cannot read a Raft log that is kept in RocksDB and encrypted at rest; "
-            "use --raft-log ignore to read only the data in the KV store"
-        )
-    return PinnedRaftRocks(layout, folder, point_in_time=point_in_time)
-
-
-def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
-    """Open a possibly encrypted Raft Engine file; raise OSError if it no longer exists."""
-    try:
-        return at_rest.open(path)
-    except StorageError:
-        path.stat()
-        raise
 
 
 class _OpenLog:

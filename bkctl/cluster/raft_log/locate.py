@@ -54,7 +54,8 @@ def find_raft_log(data_dir: Path, *, salvages: bool = False) -> EnginePlace | Ro
         if source not in (engine, rocks):
             raise SourceError(
                 f"{data_dir}: the store has two Raft logs, {engine} and {rocks}, and no {_MARKER} "
-                "file that says which is current; specify the one that TiKV uses with --raft-dir"
+                "file that says which is current; specify the one that TiKV uses with --raft-dir "
+                "(if TiKV 5 stopped while it switched engines, the one that it used before)"
             )
         engine, rocks = (engine, None) if source == engine else (None, rocks)
     if engine is not None:

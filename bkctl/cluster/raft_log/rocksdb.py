@@ -16,12 +16,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
+from bkctl.cluster.raft_log.rocksdb_wal import replay_wal
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import StoreSnapshot
-from bkctl.store.snapshot.wal_replay import flush_logs
 
 _FAMILY = "default"
 _PREFIX = b"\x01\x02"
@@ -48,6 +48,8 @@ class RocksRaftLog(RaftLog):
         `path` is the store's own Raft log directory, which error messages name.
         """
         self.path, self._database = path, database
+        # In an encrypted database, finding the last entry takes a scan of the Region's log.
+        self._bounds: dict[int, tuple[int, int] | None] = {}
 
     def region_ids(self) -> list[int]:
         found: list[int] = []
@@ -74,6 +76,11 @@ class RocksRaftLog(RaftLog):
         return self._database.get(_FAMILY, key.value[1])
 
     def _stored(self, region_id: int) -> tuple[int, int] | None:
+        if region_id not in self._bounds:
+            self._bounds[region_id] = self._find_bounds(region_id)
+        return self._bounds[region_id]
+
+    def _find_bounds(self, region_id: int) -> tuple[int, int] | None:
         low, high = _key(region_id) + _ENTRY, _key(region_id) + _STATE
         first = self._database.scan(_FAMILY, low, high, readahead=_NO_READAHEAD).take(1)
         last = self._database.last_key(_FAMILY, low, high)
@@ -110,7 +117,12 @@ class PinnedRaftRocks:
         `layout` locates the RocksDB's files, and `work_dir` is the directory for temporary files.
         With `point_in_time`, corruption in the WAL is treated as its end.
         """
-        self._view = StoreSnapshot(layout, work_dir, point_in_time=point_in_time)
+        kind = StoreSnapshot
+        if layout.at_rest is not None:
+            from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
+
+            kind = EncryptedSnapshot
+        self._view = kind(layout, work_dir, point_in_time=point_in_time)
         self._database: Database | None = None
 
     def __enter__(self) -> PinnedRaftRocks:
@@ -129,13 +141,10 @@ class PinnedRaftRocks:
     def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
         """Replay the RocksDB's WAL, and return the open Raft log.
 
-        `keep_from`, the first needed Raft index by Region ID, is ignored, because RocksDB has
-        already deleted the compacted entries.
+        `keep_from` maps a Region ID to the first Raft index that is needed. If a running store has
+        compacted such entries, they are kept as long as their deletion is still in the WAL.
         """
-        if self._view.has_wal:
-            with self._view.replaying() as folder:
-                flush_logs(folder, self._view.source)
-        self._database = Database(self._view.db_dir, self._view.source)
+        self._database = replay_wal(self._view, keep_from)
         return RocksRaftLog(self._view.source, self._database)
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft_apply.apply_process import pin_raft_log
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.locate import EnginePlace, find_raft_log
 from bkctl.cluster.raft_log.log import RaftLog
+from bkctl.cluster.raft_log.pin import pin_raft_log
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.store.datadir.layout import StoreLayout

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft_apply.apply_process import pin_raft_log
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log
+from bkctl.cluster.raft_log.pin import pin_raft_log
 from bkctl.errors import SourceError
 from tests.cluster.raft_log.logs import indexes, make_log
 from tests.cluster.raft_log.test_rocksdb import records, write
