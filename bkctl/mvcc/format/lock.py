@@ -76,7 +76,10 @@ class DecidedLock(Struct, frozen=True, omit_defaults=True):
 def parse_lock(value: bytes) -> Lock:
     """Parse a lock record; raise CorruptionError for an unknown type or a truncated field."""
     if not value or value[0] not in _TYPES:
-        raise CorruptionError(f"found a transaction lock of unknown type {value[:1]!r}")
+        raise CorruptionError(
+            f"found a transaction lock of unknown type {value[:1]!r} (bkctl supports P, D, L, S "
+            "and H), so it is from a newer TiKV or is corrupt"
+        )
     if value[0] == SHARED:
         return Lock(SHARED, b"", 0, 0)
     length, pos = decode_zigzag(value, 1)

@@ -43,7 +43,8 @@ def parse_write(value: bytes) -> WriteRecord:
         raise CorruptionError("the MVCC data is corrupt: found an empty write record")
     if value[0] not in WRITE_TYPES:
         raise CorruptionError(
-            f"the MVCC data is corrupt: found a write record of unknown type {value[:1]!r}"
+            f"found a write record of unknown type {value[:1]!r} (bkctl supports P, D, L and R), "
+            "so it is from a newer TiKV or is corrupt"
         )
     start_ts, pos = decode_uvarint(value, 1)
     short_value: bytes | None = None
