@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 from bkctl.regions.region_map import Skipped
 
@@ -110,17 +110,31 @@ def corrupt_record_error(region_id: int, error: CorruptionError) -> CorruptionEr
 
 
 def parse_region_local_state(value: bytes) -> tuple[PeerState, Region]:
-    """Parse a RegionLocalState; raise CorruptionError for truncated,
-    inconsistent or unknown data.
+    """Parse a RegionLocalState.
+
+    Raise CorruptionError for truncated or inconsistent data, and SourceError for a newer format.
     """
     record = parse(raft_serverpb_pb2.RegionLocalState, value)
     if not record.HasField("region"):
         raise CorruptionError("the RegionLocalState record contains no Region")
-    region = _read_region(record.region)
-    try:
-        return PeerState(record.state), region
-    except ValueError:
-        raise CorruptionError(f"the Region record has the unknown state {record.state}") from None
+    check_supported(record)
+    return PeerState(record.state), _read_region(record.region)
+
+
+def check_supported(record: raft_serverpb_pb2.RegionLocalState) -> None:
+    """Raise SourceError if a Region's record has a peer state or a role of a newer TiKV."""
+    _check_number(record.region, "peer state", record.state, len(PeerState))
+    for peer in record.region.peers:
+        _check_number(record.region, "peer role", peer.role, len(ROLES))
+
+
+def _check_number(region: metapb_pb2.Region, what: str, number: int, count: int) -> None:
+    if not 0 <= number < count:
+        raise SourceError(
+            f"the store's record of Region {region.id} cannot be read: {what} {number} is not "
+            f"supported (bkctl supports 0 to {count - 1}); use a bkctl release that supports this "
+            "version of TiKV"
+        )
 
 
 def encode_region_local_state(state: PeerState, region: Region) -> bytes:
@@ -153,8 +167,4 @@ def _read_region(message: metapb_pb2.Region) -> Region:
 
 
 def _read_peer(message: metapb_pb2.Peer) -> Peer:
-    if message.role >= len(ROLES):
-        raise CorruptionError(
-            f"peer {message.id} of the Region has the unknown role {message.role}"
-        )
     return Peer(message.id, message.store_id, ROLES[message.role], message.is_witness)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from bkctl.regions.local_state import (
     PeerState,
     encode_region_local_state,
@@ -59,7 +59,6 @@ def test_unknown_fields_of_every_kind_are_skipped() -> None:
         ("0800", "no Region"),
         ("1200", "no ID"),
         ("12020800", "no ID"),
-        ("080512020806", "unknown state 5"),
         ("1001", "region is a number"),
         ("0a00", "state is not a number"),
         ("12", "truncated"),
@@ -68,7 +67,6 @@ def test_unknown_fields_of_every_kind_are_skipped() -> None:
         ("120608061a056162", "truncated or corrupt"),
         ("120408062001", "epoch is a number"),
         ("120808061201621a0161", "end_key is not after start_key"),
-        ("120608062a021804", "unknown role 4"),
         ("13", "truncated or corrupt"),
         ("07", "truncated or corrupt"),
         ("0a", "truncated"),
@@ -81,6 +79,14 @@ def test_corrupt_records_are_corruption(value: str, reason: str) -> None:
         parse_region_local_state(bytes.fromhex(value))
 
 
+@pytest.mark.parametrize(
+    ("value", "what"), [("080512020806", "peer state 5"), ("120608062a021804", "peer role 4")]
+)
+def test_a_newer_state_or_role_is_refused_by_name(value: str, what: str) -> None:
+    with pytest.raises(SourceError, match=f"Region 6 .* {what} is not supported"):
+        parse_region_local_state(bytes.fromhex(value))
+
+
 @pytest.mark.parametrize("size", range(len(WRITTEN_BY_TIKV)))
 def test_a_record_truncated_anywhere_is_corruption(size: int) -> None:
     with pytest.raises(CorruptionError):
@@ -90,7 +96,7 @@ def test_a_record_truncated_anywhere_is_corruption(size: int) -> None:
 @given(st.binary(max_size=40), st.integers(0, len(WRITTEN_BY_TIKV)))
 def test_any_bytes_give_a_region_or_a_corruption_error(junk: bytes, at: int) -> None:
     for value in (junk, WRITTEN_BY_TIKV[:at] + junk + WRITTEN_BY_TIKV[at:]):
-        with contextlib.suppress(CorruptionError):
+        with contextlib.suppress(CorruptionError, SourceError):
             parse_region_local_state(value)
 
 

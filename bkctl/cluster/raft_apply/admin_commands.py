@@ -18,6 +18,7 @@ from bkctl.cluster.raft_apply.replica import (
     Replica,
     copy_region,
 )
+from bkctl.cluster.raft_log.unsupported import unknown_number
 from bkctl.codec.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 
 _Admin = raft_cmdpb_pb2.AdminRequest
@@ -29,6 +30,7 @@ def change_peer(replica: Replica, request: _Admin) -> None:
     """Apply a ChangePeer command, the older form that changes a single peer."""
     _require(request, "change_peer")
     change = request.change_peer
+    _check_change(change)
     region, peer = copy_region(replica.region), change.peer
     _bump_epoch(region, conf_ver=1)
     known = _find_peer(region, peer.store_id)
@@ -78,6 +80,7 @@ def change_peer_v2(replica: Replica, request: _Admin) -> None:
 def _change_one(
     region: metapb_pb2.Region, change: raft_cmdpb_pb2.ChangePeerRequest, *, enters_joint: bool
 ) -> None:
+    _check_change(change)
     peer, kind = change.peer, change.change_type
     known = _find_peer(region, peer.store_id)
     if known is not None and known.role in _JOINT:
@@ -104,6 +107,13 @@ def _change_one(
         raise RejectedError("the Raft command adds a peer that already exists")
     else:
         known.role = incoming if wanted == metapb_pb2.Voter else demoting
+
+
+def _check_change(change: raft_cmdpb_pb2.ChangePeerRequest) -> None:
+    if change.change_type not in eraftpb_pb2.ConfChangeType.values():
+        raise unknown_number("Raft membership change type", change.change_type, "0 to 2")
+    if change.peer.role not in metapb_pb2.PeerRole.values():
+        raise unknown_number("peer role", change.peer.role, "0 to 3")
 
 
 def _remove(

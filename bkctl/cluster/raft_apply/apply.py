@@ -29,6 +29,7 @@ from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.unapplied import complete_through
 from bkctl.cluster.raft_apply.write_commands import FindSst, Writer
 from bkctl.cluster.raft_log.log import RaftLog, parse_command
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError, unknown_number
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.errors import CorruptionError
 
@@ -121,7 +122,7 @@ class Applier:
 
         Yield each Region's progress, including any error, in no particular order. If a Region is
         yielded twice, the last result is the valid one. Raise StorageError if disk space runs out,
-        and CorruptionError if the KV store is corrupt.
+        CorruptionError if the KV store is corrupt, and UnsupportedLogError for an unknown command.
         """
         for replica in self._replicas.at_first():
             region_id = replica.region.id
@@ -268,6 +269,9 @@ class Applier:
                     self._execute_admin(replica, command.admin_request, entry)
         except RejectedError:
             pass  # every other replica skips the command too
+        except UnsupportedLogError as e:
+            where = f"[region {replica.region.id}] Raft log entry {entry.index} cannot be applied"
+            raise e.at(f"{self._log.path}: {where}") from None
         except ContradictionError as e:
             raise _entry_error(replica, entry, str(e)) from None
         except CorruptionError as e:
@@ -289,7 +293,7 @@ class Applier:
         elif (change := _CHANGES.get(kind)) is not None:
             change(replica, request)
         elif kind not in _WITHOUT_EFFECT:
-            raise RejectedError(f"unknown Raft admin command type {kind}")
+            raise unknown_number("Raft admin command type", kind, "up to 15")
 
     def _split(self, replica: Replica, request: raft_cmdpb_pb2.AdminRequest) -> None:
         for region in admin.split(replica, request, self._replicas.has):
@@ -407,6 +411,7 @@ _CHANGES: dict[int, Callable[[Replica, Any], None]] = {
 }
 _WITHOUT_EFFECT = frozenset(
     {
+        raft_cmdpb_pb2.InvalidAdmin,
         raft_cmdpb_pb2.TransferLeader,
         raft_cmdpb_pb2.ComputeHash,
         raft_cmdpb_pb2.VerifyHash,

@@ -16,7 +16,7 @@ from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, Replica
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.regions.local_state import corrupt_record_error, region_state_key
+from bkctl.regions.local_state import check_supported, corrupt_record_error, region_state_key
 
 RAFT = "raft"
 """The column family."""
@@ -135,6 +135,7 @@ class Replicas:
                 )
         except CorruptionError as e:
             raise corrupt_record_error(region_id, e) from None
+        check_supported(record)
         replica = Replica(record.region, self._store_id, record.state)
         if record.HasField("merge_state"):
             replica.merge_state = record.merge_state

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.cluster.raft_apply.write_commands import WRITE
 from bkctl.cluster.raft_log.log import parse_command
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 _MAX_ENTRIES = 4096
 _VALUES = ("", "default")
 _MAX_TS = (1 << 64) - 1
+_SHARED_LOCK = b"H"
+# Any other request, such as DeleteRange, IngestSST or an unknown one, may change any version.
+_WITHOUT_TIMESTAMP = (raft_cmdpb_pb2.Delete, raft_cmdpb_pb2.Get, raft_cmdpb_pb2.Snap)
 HARMLESS = frozenset(
     {
         raft_cmdpb_pb2.CompactLog,
@@ -45,8 +49,8 @@ def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int
         return 0
     try:
         least = _least_timestamp(log.entries(region_id, first, last + 1))
-    except CorruptionError:
-        return 0  # not an error, because the corrupt entries were not going to be applied
+    except (CorruptionError, UnsupportedLogError):
+        return 0  # not an error, because the unreadable entries were not going to be applied
     return None if least is None else max(0, least - 1)
 
 
@@ -85,6 +89,8 @@ def _request_timestamp(request: raft_cmdpb_pb2.Request) -> int | None:
         if put.cf == WRITE:
             return _MAX_TS ^ int.from_bytes(put.key[-8:], "big")  # its last bytes, inverted
         if put.cf == "lock":
+            if put.value.startswith(_SHARED_LOCK):
+                return None  # it has another layout, and never changes the value
             length, pos = decode_zigzag(put.value, 1)  # the primary key, after the lock type
             if length < 0:
                 raise CorruptionError(
@@ -92,6 +98,4 @@ def _request_timestamp(request: raft_cmdpb_pb2.Request) -> int | None:
                 )
             return decode_uvarint(put.value, pos + length)[0]
         return None  # a default CF value, which is only reachable through a write or lock record
-    if request.cmd_type in (raft_cmdpb_pb2.DeleteRange, raft_cmdpb_pb2.IngestSST):
-        return 0
-    return None
+    return None if request.cmd_type in _WITHOUT_TIMESTAMP else 0

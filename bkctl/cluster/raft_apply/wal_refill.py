@@ -25,6 +25,7 @@ from bkctl.cluster.raft_apply.stored_replicas import RAFT, Replicas
 from bkctl.cluster.raft_apply.unapplied import HARMLESS
 from bkctl.cluster.raft_apply.write_commands import FindSst
 from bkctl.cluster.raft_log.log import RaftLog, parse_command
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.errors import CorruptionError
 from bkctl.regions.local_state import region_state_key
 from bkctl.store.datadir.damage import DATA_END, DATA_START
@@ -106,7 +107,7 @@ class Refill:
                 for command in map(parse_command, entries)
                 if command is not None
             )
-        except CorruptionError:
+        except (CorruptionError, UnsupportedLogError):
             return False  # the Region is then reported as uncertain
 
     def _repeat(self, kv: _RewoundKv) -> dict[int, ApplyProgress]:

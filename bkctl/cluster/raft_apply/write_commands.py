@@ -15,6 +15,7 @@ from pathlib import Path
 
 from bkctl.cluster.raft_apply.kv import KvStore
 from bkctl.cluster.raft_apply.replica import ContradictionError, RejectedError, Replica
+from bkctl.cluster.raft_log.unsupported import unknown_number
 from bkctl.codec.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
 
 DEFAULT, WRITE = "default", "write"
@@ -22,6 +23,7 @@ _DATA, _DATA_END = b"z", b"{"
 _FAMILIES = frozenset({DEFAULT, "lock", WRITE, "raft"})
 _PUT, _DELETE = raft_cmdpb_pb2.Put, raft_cmdpb_pb2.Delete
 _READS = (raft_cmdpb_pb2.Get, raft_cmdpb_pb2.Snap)
+_INVALID = (raft_cmdpb_pb2.Invalid, raft_cmdpb_pb2.Prewrite, raft_cmdpb_pb2.ReadIndex)
 
 FindSst = Callable[[str], Path | None]
 """Returns the path of a named file in the store's import directory, or None if it is missing."""
@@ -42,7 +44,7 @@ class Writer:
 
         Raise RejectedError if a request does not match the Region. Raise ContradictionError if an
         SST file to ingest is missing. Raise CorruptionError for a corrupt SST file or a missing
-        column family.
+        column family, and UnsupportedLogError for a request of an unknown type.
         """
         region = replica.region
         start, end = region.start_key, region.end_key
@@ -70,8 +72,10 @@ class Writer:
                 self._delete_range(region, request.delete_range)
             elif kind == raft_cmdpb_pb2.IngestSST:
                 self._ingest(region, request.ingest_sst.sst)
+            elif kind in _INVALID:
+                raise RejectedError(f"a Raft request of type {kind} cannot be applied")
             elif kind not in _READS:
-                raise RejectedError(f"unknown Raft request type {kind}")
+                raise unknown_number("Raft request type", kind, "up to 9")
         for family, key, value in gathered:
             if value is None:
                 self._kv.delete(family, key)
@@ -105,7 +109,7 @@ class Writer:
         digits = sst.uuid.hex()
         uuid = "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
         stem = f"{uuid}_{region.id}_{own.conf_ver}_{own.version}_{sst.cf_name}"
-        # The file names since TiKV 7.5, and before it.
+        # The file names since TiKV 7.5 and late patch releases of 6.5 and 7.1, and before them.
         for name in (f"{stem}_2.sst", f"{stem}.sst"):
             path = self._find_sst(name)
             if path is not None:

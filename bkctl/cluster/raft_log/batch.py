@@ -32,6 +32,8 @@ from typing import NamedTuple
 
 import lz4.block
 
+from bkctl.cluster.raft_log.log_file import LogFile
+from bkctl.cluster.raft_log.unsupported import MAX_PLAUSIBLE, unknown_number
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 
@@ -44,6 +46,7 @@ ENTRIES_ITEM, COMMAND_ITEM, VALUE_ITEM = 1, 2, 3
 _FIRST, _SECOND = 1, 2
 _MAX_INDEX = (1 << 64) - 1
 _LZ4_SIZE = 4
+_LEAD_SIZE = 8
 # The maximum expansion ratio of an LZ4 block.
 _LZ4_RATIO = 255
 # TiKV ends batches at 1 MiB, and an entry is 8 MiB at most by default.
@@ -98,14 +101,17 @@ class BatchSpan(NamedTuple):
 
 
 def read_header(data: bytes | memoryview) -> BatchHeader:
-    """Parse a 16-byte log batch header; raise CorruptionError if it is invalid."""
+    """Parse a 16-byte log batch header; raise CorruptionError if it is invalid.
+
+    The compression type may be an unknown one; see `check_compression`.
+    """
     if len(data) < HEADER.size:
         raise CorruptionError("the Raft log batch header is truncated")
     lead, items_at = HEADER.unpack_from(data)
     header = BatchHeader(lead >> 8, lead & 0xFF, items_at)
     stored = items_at - HEADER.size
     if (
-        header.compression > LZ4
+        header.compression > MAX_PLAUSIBLE
         or not (stored == 0 or stored > CHECKSUM_SIZE)
         or header.size <= items_at + CHECKSUM_SIZE
     ):
@@ -113,10 +119,30 @@ def read_header(data: bytes | memoryview) -> BatchHeader:
     return header
 
 
+def check_compression(header: BatchHeader) -> None:
+    """Raise UnsupportedLogError if a batch with valid checksums has an unknown compression type."""
+    if header.compression > LZ4:
+        raise unknown_number("Raft Engine compression type", header.compression, "none and LZ4")
+
+
+def is_experimental_batch(file: LogFile, offset: int) -> bool:
+    """Return whether a valid batch in the layout of TiKV 5.3 and earlier starts at `offset`.
+
+    That layout is | size << 8 | compression (8, BE) | content | crc32 (4, LE) |, and its size
+    excludes the first field.
+    """
+    size = int.from_bytes(file.read_at(offset, _LEAD_SIZE), "big") >> 8
+    if not CHECKSUM_SIZE < size <= min(_MAX_PLAIN, file.size - offset - _LEAD_SIZE):
+        return False
+    stored = file.read_at(offset + _LEAD_SIZE, size)
+    return zlib.crc32(stored[:-CHECKSUM_SIZE]) == int.from_bytes(stored[-CHECKSUM_SIZE:], "little")
+
+
 def read_items(block: bytes) -> list[Item]:
     """Parse the items (operations on Regions) of a Raft Engine log batch.
 
-    `block` excludes the trailing checksum. Raise CorruptionError if it is malformed.
+    `block` excludes the trailing checksum. Raise CorruptionError if it is malformed, and
+    UnsupportedLogError for an item of an unknown type.
     """
     items: list[Item] = []
     try:
@@ -134,7 +160,7 @@ def read_items(block: bytes) -> list[Item]:
             elif kind == COMMAND_ITEM:
                 item, pos = _command(block, pos + 1, region_id)
             else:
-                raise CorruptionError(f"the Raft log batch has an item of unknown type {kind}")
+                raise unknown_number("Raft Engine item type", kind, "1 to 3")
             items.append(item)
     except IndexError:
         raise CorruptionError("the Raft log batch's items are truncated") from None
@@ -177,7 +203,7 @@ def _value(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
         return _new((PUT, region_id, 0, 0, key, value)), pos
     if operation == _SECOND:
         return _new((DELETE, region_id, 0, 0, key, b"")), pos
-    raise CorruptionError(f"the Raft log batch has an unknown operation type {operation}")
+    raise unknown_number("Raft Engine operation type", operation, "1 and 2")
 
 
 def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
@@ -187,7 +213,7 @@ def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     if command == _SECOND:
         index, pos = decode_uvarint(block, pos)
         return _new((COMPACT, region_id, index, 0, b"", b"")), pos
-    raise CorruptionError(f"the Raft log batch has an unknown command type {command}")
+    raise unknown_number("Raft Engine command type", command, "1 and 2")
 
 
 def _multibyte_varint(block: bytes, pos: int, low: int) -> tuple[int, int]:

@@ -20,6 +20,7 @@ from collections.abc import Mapping
 
 from bkctl.cluster.raft_log.batch import CLEAN, COMPACT, DELETE, ENTRIES, PUT, Item
 from bkctl.cluster.raft_log.region_index import HoleError, RegionTable
+from bkctl.cluster.raft_log.unsupported import unknown_number
 from bkctl.errors import CorruptionError
 
 _GROUP_KEY = b"__\x01"
@@ -60,7 +61,7 @@ class Replay:
 
         `items` are the batch's operations, and `place` encodes its file and offset. Batches that
         Raft Engine wrote as one atomic group take effect only with the group's last batch. Raise
-        CorruptionError if the batch has an invalid group marker.
+        UnsupportedLogError if the batch has an unknown group marker.
         """
         mark = next(filter(_is_mark, items), None)
         if mark is None:
@@ -79,10 +80,7 @@ class Replay:
                     for part, part_place in group:
                         self._apply(self._rewritten, part, part_place)
         else:
-            raise CorruptionError(
-                f"the Raft log is corrupt: an atomic group's marker has the invalid value {step} "
-                "(Raft Engine marks log batches that belong together with 0, 1 or 2)"
-            )
+            raise unknown_number("Raft Engine atomic group marker", step, "0 to 2")
 
     def append(self, items: list[Item], place: int) -> None:
         """Add one log batch from Raft Engine's append queue to the index of the Raft log.

@@ -33,6 +33,7 @@ from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.cluster.raft_log.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
 from bkctl.cluster.raft_log.region_index import RegionTable, pack_place, split_place
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import temp_file_errors
@@ -226,6 +227,8 @@ def _replay_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
     for offset, items in walk:
         try:
             take(items, pack_place(slot, offset))
+        except UnsupportedLogError as e:
+            raise e.at(f"{file.path}: the log batch at offset {offset}") from None
         except CorruptionError as e:
             raise CorruptionError(
                 f"{file.path}: the log batch at offset {offset}: {e}; the Raft log cannot be read"

@@ -7,7 +7,8 @@ All checksums are verified, but entries are not decompressed. An unreadable batc
     corruption   if a valid batch follows (`batch_search`), or only its checksums are valid;
     the end      otherwise: a write torn by a crash, or stale data in a recycled file.
 
-TiKV treats anything unreadable in the newest file as the end of the log.
+TiKV treats anything unreadable in the newest file as the end of the log. A file or a valid batch in
+an unknown format is neither corruption nor the end, and is refused (`unsupported`).
 """
 
 from __future__ import annotations
@@ -20,18 +21,22 @@ from bkctl.cluster.raft_log.batch import (
     HEADER,
     BatchHeader,
     Item,
+    check_compression,
     check_sums,
+    is_experimental_batch,
     read_header,
     read_items,
 )
 from bkctl.cluster.raft_log.batch_search import checksum, find_batch
 from bkctl.cluster.raft_log.log_file import (
+    EXPERIMENTAL,
     MAX_HEADER_SIZE,
     FileFormat,
     LogFile,
     is_unfinished_header,
     read_format,
 )
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.errors import CorruptionError
 
 _WINDOW = 4 << 20
@@ -93,7 +98,11 @@ class Walk:
         while pos < self._file.size:
             try:
                 size, items = self._batch(pos)
+            except UnsupportedLogError as e:
+                raise self._unsupported_error(pos, e) from None
             except CorruptionError as e:
+                if pos == format_.start and is_experimental_batch(self._file, pos):
+                    raise self._unsupported_error(0, UnsupportedLogError(EXPERIMENTAL)) from None
                 next_pos = self._skip_padding(pos)
                 if next_pos is None:
                     if self._is_end(pos, e):
@@ -111,7 +120,10 @@ class Walk:
 
         Only the batch headers are read to find it.
         """
-        format_ = self._read_format()
+        try:
+            format_ = self._read_format()
+        except UnsupportedLogError:
+            format_ = None  # the iteration reports it
         if format_ is None:
             return self._file.size
         self._alignment = format_.alignment
@@ -131,6 +143,8 @@ class Walk:
         data = self._file.read_at(0, MAX_HEADER_SIZE)
         try:
             return read_format(data)
+        except UnsupportedLogError as e:
+            raise self._unsupported_error(0, e) from None
         except CorruptionError as e:
             if self._is_newest and (
                 self._point_in_time
@@ -149,6 +163,7 @@ class Walk:
             return size, self._large_batch(pos, header)
         stored = self._bytes(pos, size)
         check_sums(stored, header, self.signature)
+        check_compression(header)
         return size, _items(bytes(stored[header.items_at : size - CHECKSUM_SIZE]))
 
     def _large_batch(self, pos: int, header: BatchHeader) -> list[Item]:
@@ -158,6 +173,7 @@ class Walk:
             raise CorruptionError("the checksum of the Raft log batch's items is wrong")
         if header.items_at > HEADER.size and checksum(file, pos + HEADER.size, items_at) != 0:
             raise CorruptionError("the checksum of the Raft log batch's entries is wrong")
+        check_compression(header)
         return _items(file.read_at(items_at, header.size - header.items_at - CHECKSUM_SIZE))
 
     def _bytes(self, pos: int, size: int) -> memoryview:
@@ -214,6 +230,10 @@ class Walk:
                 break
             start += len(part)
         return True
+
+    def _unsupported_error(self, pos: int, error: UnsupportedLogError) -> UnsupportedLogError:
+        self.failed_at = pos
+        return error.at(f"{self._file.path}: the Raft log cannot be read at offset {pos}")
 
     def _corruption_error(
         self, pos: int, error: CorruptionError, next_batch_offset: int | None = None

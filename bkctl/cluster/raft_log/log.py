@@ -14,6 +14,7 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError, unknown_number
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
@@ -172,14 +173,26 @@ def parse_entry(data: bytes, region_id: int, index: int, where: str) -> eraftpb_
 
 
 def parse_command(entry: eraftpb_pb2.Entry) -> Command | None:
-    """Return the command in a Raft entry, or None if it is empty; raise
-    CorruptionError if invalid.
+    """Return the command in a Raft entry, or None if it is empty.
+
+    Raise CorruptionError if it is invalid, and UnsupportedLogError if its format is unknown.
     """
+    command = _parse_command(entry)
+    if command is not None and command.HasField("custom_request"):
+        raise UnsupportedLogError(
+            "the write format `custom_request` is not supported (bkctl supports `requests`)"
+        )
+    return command
+
+
+def _parse_command(entry: eraftpb_pb2.Entry) -> Command | None:
     data = entry.data
     if entry.entry_type == eraftpb_pb2.EntryConfChange:
         data = parse(eraftpb_pb2.ConfChange, data).context
     elif entry.entry_type == eraftpb_pb2.EntryConfChangeV2:
         data = parse(eraftpb_pb2.ConfChangeV2, data).context
+    elif entry.entry_type != eraftpb_pb2.EntryNormal:
+        raise unknown_number("Raft entry type", entry.entry_type, "0 to 2")
     elif not data:
         return None
     elif data[0] == _SIMPLE_WRITE:

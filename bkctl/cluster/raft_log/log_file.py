@@ -24,12 +24,18 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from bkctl.cluster.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
 from bkctl.errors import CorruptionError, SourceError
 
 MAGIC = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5"
 _NUMBER_SIZE = 8
 _VERSIONS = {1: len(MAGIC) + _NUMBER_SIZE, 2: len(MAGIC) + 2 * _NUMBER_SIZE}
 MAX_HEADER_SIZE = _VERSIONS[2]
+_EXPERIMENTAL_VERSION = b"v1.0.0"
+EXPERIMENTAL = (
+    "the experimental Raft Engine format of TiKV 5.3 and earlier is not supported (bkctl supports "
+    "the formats of TiKV 5.4 and later)"
+)
 _SIGNATURE_MASK = 0xFFFFFFFF
 _NAME = re.compile(r"(\d{16})\.(raftlog|rewrite)")
 
@@ -145,11 +151,18 @@ def parse_name(name: str) -> FileId | None:
 def read_format(data: bytes) -> FileFormat:
     """Parse the header of a Raft Engine file from the file's first MAX_HEADER_SIZE bytes.
 
-    Raise CorruptionError if the header is invalid.
+    Raise CorruptionError if the header is invalid, and UnsupportedLogError for another format.
     """
     if not data.startswith(MAGIC):
         raise CorruptionError("the file does not start with a Raft Engine header")
     version = int.from_bytes(data[len(MAGIC) : len(MAGIC) + _NUMBER_SIZE], "big")
+    if data.startswith(_EXPERIMENTAL_VERSION, len(MAGIC)):
+        raise UnsupportedLogError(EXPERIMENTAL)
+    if max(_VERSIONS) < version <= MAX_PLAUSIBLE:
+        raise UnsupportedLogError(
+            f"Raft Engine file format version {version} is not supported (bkctl supports 1 and 2; "
+            "if no newer TiKV wrote the file, its header is damaged)"
+        )
     start = _VERSIONS.get(version)
     if start is None:
         raise CorruptionError(

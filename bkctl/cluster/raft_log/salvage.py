@@ -23,6 +23,7 @@ from bkctl.cluster.raft_log.file_scan import FoundBatch, Walk
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, parse_state
 from bkctl.cluster.raft_log.log_file import MAX_HEADER_SIZE, FileFormat, LogFile, Queue
 from bkctl.cluster.raft_log.region_index import RegionTable, pack_place
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.errors import CorruptionError, SourceError
 
 _FIRST_INDEX = 6
@@ -66,8 +67,8 @@ def _salvage_engine(
 ) -> SalvagedLog:
     try:
         return SalvagedLog(pinned.read(keep_from, rescues=True))
-    except CorruptionError as e:
-        damage = str(e).partition("; use --recovery")[0]
+    except (CorruptionError, UnsupportedLogError) as e:
+        damage = str(e).partition("; use ")[0]
     before, after, signatures = _replay_around_gaps(pinned.files, keep_from)
     complete = {
         region_id: table
@@ -102,7 +103,7 @@ def _replay_around_gaps(
                 take = replay.append if file.id.queue is Queue.APPEND else replay.rewrite
                 try:
                     take(items, pack_place(slot, offset))
-                except CorruptionError:
+                except (CorruptionError, UnsupportedLogError):
                     found = None  # the batch does not continue the log, so others are missing
             if found is None:
                 before = replay.finish() if before is None else before
@@ -118,6 +119,10 @@ def _batches(file: LogFile, *, is_newest: bool) -> Iterator[tuple[FoundBatch, in
             for batch in walk:
                 start = batch.offset
                 yield batch, walk.signature
+        except UnsupportedLogError:
+            yield None
+            if walk.failed_at == 0:
+                return  # nothing in a file of an unknown format can be trusted
         except CorruptionError:
             # A rewrite file that is exactly as long as its header has no batches to lose.
             if not (is_newest and file.id.queue is Queue.REWRITE and file.size == MAX_HEADER_SIZE):

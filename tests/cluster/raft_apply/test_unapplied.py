@@ -41,6 +41,9 @@ def through(*left: Any, applied: int = 1) -> int | None:
     ("left", "expected"),
     [
         ([], None),
+        ([command(lock(50, b"H"), commit(100))], 99),
+        ([b"\x12\x02\x08\x63"], 0),  # a request of an unknown type
+        ([b"\x2a\x00"], 0),  # an unknown write format
         ([command(commit(100))], 99),
         ([command(commit(100)), command(commit(70)), command(commit(200))], 69),
         ([command(commit(100), lock(40))], 39),

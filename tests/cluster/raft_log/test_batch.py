@@ -89,10 +89,7 @@ def test_compressed_entries_are_read() -> None:
     [
         "",  # no count
         "01",  # one item, and none is there
-        "01 05 04",  # an unknown item
-        "01 05 02 03",  # an unknown command
         "01 05 02",  # a command that is not there
-        "01 05 03 00 01 6b",  # an unknown operation
         "01 05 03 01 02 6b",  # a key cut short
         "01 05 03 01 01 6b 05 76",  # a value cut short
         "01 05 01 03 07 01 02",  # three entries, two ends
@@ -112,7 +109,7 @@ def test_malformed_items_are_reported(items: str) -> None:
     ("size", "compression", "items_at"),
     [
         (0, 0, 0),
-        (100, 2, 16),  # an unknown compression
+        (100, 200, 16),  # an implausible compression
         (100, 0, 15),  # items in the header
         (100, 0, 18),  # entries of no more than half a checksum
         (20, 0, 16),  # items of no more than their checksum

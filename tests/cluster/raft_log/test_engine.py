@@ -11,6 +11,7 @@ from bkctl.cluster.raft_log import engine
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft_log.log import StoreKey
 from bkctl.cluster.raft_log.log_file import PlainFile
+from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.codec.proto import eraftpb_pb2
 from bkctl.errors import CorruptionError, StorageError
 from tests.cluster.raft_log.logs import add, indexes, make_log, state
@@ -148,7 +149,7 @@ def test_restarted_rewrite_discards_its_earlier_batches(tmp_path: Path) -> None:
 
 def test_unknown_atomic_group_marker_is_reported(tmp_path: Path) -> None:
     with pytest.raises(
-        CorruptionError, match=r"0001\.rewrite: .*atomic group's marker has the invalid value 7"
+        UnsupportedLogError, match=r"0001\.rewrite: .*atomic group marker 7 is not supported"
     ):
         rewritten(tmp_path, [b"\x07"])
 

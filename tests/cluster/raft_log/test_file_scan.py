@@ -13,7 +13,7 @@ from bkctl.cluster.raft_log import batch_search as search
 from bkctl.cluster.raft_log import file_scan as walk
 from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log_file import LogFile, PlainFile, parse_name
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, SourceError
 from tests.cluster.raft_log.writer import Batch, FileWriter
 
 HEADER_V1, HEADER_V2 = 61, 69
@@ -139,6 +139,9 @@ def test_a_corrupt_header_never_hides_batches(tmp_path: Path, version: int) -> N
             if version == 2 and place >= HEADER_V1 and flip != 0x03:
                 # The alignment is another: batches are found all the same.
                 assert regions(file.path) == [1, 2, 3, 4, 5]
+            elif place == HEADER_V1 - 1 and damaged[place] == 3:
+                with pytest.raises(SourceError, match=r"version 3 is not supported .* is damaged"):
+                    regions(file.path)
             else:
                 with pytest.raises(
                     CorruptionError, match=rf"{file.path.name}: the Raft log is corrupt at"
@@ -170,7 +173,7 @@ def test_invalid_file_header_is_corruption(tmp_path: Path, left: bytes) -> None:
 def test_malformed_batch_with_valid_checksums_is_corruption(tmp_path: Path) -> None:
     file = file_of(tmp_path)
     batch = Batch()
-    batch.items.append(b"\x05\x07\x00")
+    batch.items.append(b"\x05\x02\x01\x00")
     path = file.add(batch).write()
     with pytest.raises(CorruptionError, match="has valid checksums but cannot be parsed"):
         regions(path)
