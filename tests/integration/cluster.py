@@ -173,8 +173,10 @@ class Cluster:
             peer-urls = "{peer_url}"
             initial-cluster = "pd={peer_url}"
             lease = 10
-            replication.max-replicas = {self.settings.stores}
-            dashboard.enable-telemetry = false
+            [replication]
+            max-replicas = {self.settings.stores}
+            [dashboard]
+            enable-telemetry = false
         """
 
     def _tikv_config(self, name: str) -> str:
@@ -226,9 +228,11 @@ class Cluster:
             socket = "tidb.sock"
             temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
             enable-telemetry = false
-            log.level = "warn"
-            status.status-host = "127.0.0.1"
-            status.status-port = {self._second_ports["tidb"]}
+            [log]
+            level = "warn"
+            [status]
+            status-host = "127.0.0.1"
+            status-port = {self._second_ports["tidb"]}
         """
 
 
