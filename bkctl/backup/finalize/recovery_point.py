@@ -135,7 +135,24 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
     confirmed_ts = max(newest_commit_ts - IN_FLIGHT, earlier_backups_ts)
     if end_ts <= min(last_active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
         return end_ts
-    return max(1, min(end_ts, last_active_ts - IN_FLIGHT, confirmed_ts))
+    reached_ts = max(min(last_active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(job))
+    return max(1, min(end_ts, reached_ts))
+
+
+def _inherited_ts(job: Job) -> int:
+    """Return the base backup's recovery point if the stores have all that they had then, else 0.
+
+    A base that was taken at a settled TSO can be less than `IN_FLIGHT` older than a crash.
+    """
+    base = job.base
+    sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
+    has_advanced = all(
+        source.lineage is not None
+        and source.ident.store_id in sequences
+        and source.lineage.last_sequence >= sequences[source.ident.store_id]
+        for source in job.stores.sources
+    )
+    return base.through.least(base.covered_keys) if has_advanced else 0
 
 
 def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:

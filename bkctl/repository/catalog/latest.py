@@ -60,6 +60,30 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
             )
 
 
+def recovery_point_warnings(
+    chosen: BackupSummary, oldest_first: Sequence[BackupSummary]
+) -> Iterator[str]:
+    """Yield a warning if a backup that ends later was skipped for its earlier recovery point.
+
+    `oldest_first` are all backups that could have been chosen. The last backup of a crashed cluster
+    can be such a backup, and still have writes that `chosen` does not have.
+    """
+    facts = chosen.facts
+    skipped = [
+        other
+        for other in oldest_first
+        if other.facts.scope == facts.scope
+        and other.as_of > chosen.as_of
+        and (other.facts.is_lacking or other.facts.reach < facts.reach)
+    ]
+    if skipped:
+        newest = max(skipped, key=lambda other: other.as_of)
+        yield (
+            f"using backup {chosen.name}. Backup {newest.name} ends later and may have newer "
+            "writes, but its recovery point is earlier or unknown; specify it by name to use it"
+        )
+
+
 def scope_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
     """Yield warnings if the automatically chosen backup has other tables or keys than the rest.
 

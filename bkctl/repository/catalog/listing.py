@@ -24,7 +24,7 @@ from bkctl.repository.backupmeta.names import (
     check_backup_name,
 )
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
-from bkctl.repository.catalog.latest import scope_warnings
+from bkctl.repository.catalog.latest import recovery_point_warnings, scope_warnings
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, damaged, summarize
 from bkctl.storage.base import ObjectInfo, Storage, read_many
 
@@ -112,8 +112,8 @@ class Catalog(Struct, frozen=True):
     ) -> tuple[str, ...]:
         """Return warnings about backups that were skipped when `chosen` was selected automatically.
 
-        The warnings name encrypted backups, and backups of other keys or tables. There are none if
-        the user specified the backup by name.
+        The warnings name encrypted backups, backups of other keys or tables, and later backups with
+        an earlier recovery point. There are none if the user specified the backup by name.
         """
         if name not in (None, LATEST):
             return ()
@@ -130,7 +130,11 @@ class Catalog(Struct, frozen=True):
             for backup in self.backups
             if backup.state is BackupState.ENCRYPTED
         )
-        return (*scope_warnings(chosen, candidates), *encrypted)
+        return (
+            *scope_warnings(chosen, candidates),
+            *recovery_point_warnings(chosen, candidates),
+            *encrypted,
+        )
 
     def passed_over(
         self,

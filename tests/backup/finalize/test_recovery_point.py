@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
+from bkctl.backup.finalize import recovery_point
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
 from tests.support.console import Outcome, bkctl
@@ -58,3 +61,32 @@ def test_backup_with_a_clock_hours_behind_does_not_become_latest(tmp_path: Path)
     assert "writes that are later than this machine's current time" in outcome.stderr
     known = backup(tmp_path, "known", "--end-ts", "-5m", "--gc-safe-point", ago(4 * _HOUR))
     assert "this machine's current time" not in known.stderr
+
+
+@pytest.fixture
+def crashed(tmp_path: Path) -> Path:
+    """Return a store that stopped seconds after a backup, with one more commit than that backup."""
+    with TikvStore(tmp_path / "store") as store:
+        store.set_regions([(2, b"", b"", 3)])
+        put(store, b"early", b"1", ago(30))
+    # No commit is in flight at a TSO that PD has settled.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(recovery_point, "IN_FLIGHT", 0)
+        backup(tmp_path, "scheduled", "--end-ts", "-20s")
+    with TikvStore(tmp_path / "store") as store:
+        put(store, b"late", b"2", ago(10))
+    return tmp_path
+
+
+def test_incremental_backup_right_after_a_crash_becomes_latest(crashed: Path) -> None:
+    backup(crashed, "last", "--incremental")
+    latest = bkctl("scan", "--storage", crashed / "repo", "--json")
+    assert [bytes.fromhex(pair["key"]) for pair in latest.document["pairs"]] == [b"early", b"late"]
+    assert "ends later" not in latest.stderr
+
+
+def test_latest_names_a_later_backup_that_it_skips(crashed: Path) -> None:
+    backup(crashed, "last")
+    latest = bkctl("scan", "--storage", crashed / "repo")
+    assert "using backup scheduled. Backup last ends later" in latest.stderr
+    assert "ends later" not in bkctl("scan", "scheduled", "--storage", crashed / "repo").stderr
