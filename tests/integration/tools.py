@@ -89,7 +89,12 @@ def assert_backup_equals(truth: Truth, storage: Path, name: str = "latest") -> N
     assert_exports(truth, name, "--storage", storage)
     ids = {id: name for name, table in truth.tables.items() for id in table.ids}
     bounds = ("--start-key", f"t{min(ids)}", "--end-key", f"t{max(ids) + 1}")
-    scanned = bkctl("scan", name, "--storage", storage, "--limit", 0, *bounds)
+    done = run_bkctl(
+        "scan", name, "--storage", storage, "--limit", 0, "--json", *bounds, exit_code=None
+    )
+    scanned = json.loads(done.stdout)
+    # The backups of br do not cover the IDs between the tables.
+    assert done.returncode == (3 if scanned["not_covered"] else 0)
     checksums = dict.fromkeys(truth.tables, (0, 0))
     for pair in scanned["pairs"]:
         key = bytes.fromhex(pair["key"])
