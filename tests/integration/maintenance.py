@@ -28,7 +28,9 @@ def collect_garbage(cluster: Cluster) -> None:
     with cluster.sql() as sql:
         for value in ("first", "second"):
             sql.run("REPLACE INTO shop.tickets (id, note) VALUES (1, %s)", value)
-        ts = sql.tso()
+        # A safe point is a whole millisecond, which must be after these commits.
+        ts = ((sql.tso() >> 18) + 1) << 18
+        cluster.wait_for("the next millisecond", lambda: sql.tso() > ts)
         moment = datetime.fromtimestamp((ts >> 18) / 1000, timezone.utc)
         text = moment.strftime("%Y%m%d-%H:%M:%S.%f")[:-3] + " +0000"
         sql.run(
@@ -36,7 +38,7 @@ def collect_garbage(cluster: Cluster) -> None:
             text,
         )
     header = _message({1: cluster.ask_pd("cluster")["id"]})
-    _call(cluster.pd, "/pdpb.PD/UpdateGCSafePoint", _message({1: header, 2: ts >> 18 << 18}))
+    _call(cluster.pd, "/pdpb.PD/UpdateGCSafePoint", _message({1: header, 2: ts}))
 
     def has_one_version() -> bool:
         compact(cluster)  # TiKV's GC is a compaction filter.
