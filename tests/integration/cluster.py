@@ -50,6 +50,7 @@ class Cluster:
         self._ports = {name: ports.pop() for name in names}
         self._second_ports = {name: ports.pop() for name in names}
         home.mkdir(parents=True, exist_ok=True)
+        (home / "master.key").touch(mode=0o600)
         (home / "master.key").write_text(os.urandom(32).hex() + "\n")
 
     def __enter__(self) -> Cluster:

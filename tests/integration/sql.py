@@ -90,7 +90,7 @@ class Session:
         assert sorted(found.tables) == sorted(truth.tables)
         for name, table in truth.tables.items():
             assert_same_rows(name, found.tables[name].rows, table.rows)
-            assert found.tables[name].definition == table.definition
+            assert found.tables[name].definition == table.definition, found.tables[name].definition
             # The keys differ if the table has a new ID, but their number does not.
             assert found.tables[name].checksum[1] == table.checksum[1], name
             self.run(f"ADMIN CHECK TABLE {database}.{name}")
@@ -117,6 +117,8 @@ class Session:
             "",
             self.run(f"SHOW CREATE TABLE {table}")[0][1].decode(),
         )
+        # Only versions before 8.5 show the display width of integers.
+        definition = re.sub(r"(?<=int)\(\d+\)", "", definition)
         return Table(
             definition,
             columns,
