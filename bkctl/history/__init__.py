@@ -1,0 +1,1 @@
+"""Lists the rows that transactions changed, and reverts them through SQL."""

@@ -1,0 +1,59 @@
+"""Defines the stream of key versions that every source of changes provides."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from msgspec import Struct
+
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+
+
+class Version(Struct, frozen=True, gc=False):
+    """What one committed transaction did to a key.
+
+    `value` is None for a delete. If `is_lock` is set, the transaction only locked the key, and
+    `value` has no meaning. `start_ts` identifies the transaction, and is 0 in a net difference.
+    """
+
+    commit_ts: int
+    start_ts: int
+    value: bytes | None
+    is_lock: bool = False
+
+
+class KeyHistory(Struct, frozen=True, gc=False):
+    """A raw user key's value at the start of a time range, and its versions in it, oldest first."""
+
+    key: bytes
+    before: bytes | None
+    versions: Sequence[Version]
+
+
+class History(Protocol):
+    """Everything that was committed in the time range (`start_ts`, `end_ts`]."""
+
+    @property
+    def start_ts(self) -> int: ...
+
+    @property
+    def end_ts(self) -> int: ...
+
+    @property
+    def is_net(self) -> bool:
+        """Whether this is only the difference between two backups, with one version per key."""
+
+    @property
+    def notes(self) -> Sequence[str]:
+        """The warnings about this source to show to the user."""
+
+    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+        """Return TiDB's databases and tables as of `start_ts`."""
+
+    def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
+        """Yield the keys in `[start, end)` that have a version in the time range, in key order.
+
+        Rollbacks are not versions. For TiDB's meta keys, `before` may be None if it is unknown.
+        Raise a BkctlError if the source does not have all versions of these keys.
+        """

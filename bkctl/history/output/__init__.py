@@ -1,0 +1,1 @@
+"""Writes row changes as JSON lines, CSV or Parquet."""

@@ -1,0 +1,1 @@
+"""Reverts the row changes of transactions, and keeps later writes."""
