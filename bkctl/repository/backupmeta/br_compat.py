@@ -14,13 +14,12 @@ from bkctl.store.datadir.store_ident import API_V2
 RAW, TXN, FULL, NONE = "raw", "txn", "full", "none"
 _READERS = {
     RAW: "br restore raw",
-    TXN: "br restore txn",
+    TXN: "br restore txn of br 7.1 or newer",
     FULL: "br restore full, db or table",
     NONE: "older layout",
 }
 _OWN_WRITER = "bkctl "
 _READS_BARE_DATABASES = "6.1"
-_HAS_RESTORE_TXN = "7.1"
 
 
 def is_own(br_version: str) -> bool:
@@ -49,8 +48,6 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
     `has_bare_database` means that the backup has a database without tables. Older br versions fail
     on such a database, because they try to parse its empty table JSON.
     """
-    if layout == TXN:
-        return _HAS_RESTORE_TXN
     return _READS_BARE_DATABASES if layout == FULL and has_bare_database else ""
 
 

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS
-from bkctl.repository.backupmeta.br_compat import FULL
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.ui.reports.backups import describe_window, summary_document
 from bkctl.ui.terminal import redaction
@@ -91,13 +90,11 @@ def _columns(catalog: Catalog) -> tuple[str, ...]:
     clusters = {each.cluster_id for each in facts if each.cluster_id}
     stores = {(each.cluster_id, each.store_id) for each in facts if each.cluster_id}
     readers = {(each.layout, each.least_br) for each in facts if each.layout}
-    # A requirement that is particular to some table backups is shown even if all backups share it.
-    needs_newer_br = any(least for layout, least in readers if layout == FULL)
     is_marked = any(backup.marks != NO_MARKS for backup in catalog.backups)
     needless = {
         *(() if is_marked else ("tags",)),
         *(("store",) if len(stores) < 2 else ()),
-        *(("br",) if len(readers) < 2 and not needs_newer_br else ()),
+        *(("br",) if len(readers) < 2 and not any(least for _, least in readers) else ()),
         *(("cluster",) if len(clusters) < 2 else ()),
     }
     return tuple(column for column in _COLUMNS if column not in needless)

@@ -33,7 +33,7 @@ ADMIN = {
     "flashback": raft_cmdpb_pb2.PrepareFlashback,
     "end flashback": raft_cmdpb_pb2.FinishFlashback,
     "witness": raft_cmdpb_pb2.BatchSwitchWitness,
-    "odd": 77,
+    "odd": raft_cmdpb_pb2.InvalidAdmin,
 }
 # Which of them compare the epoch's version, and its conf_ver.
 CHECKS_VERSION = {*ADMIN} - {"compact", "transfer", "hash", "verify", "gc", "change", "changes"}
