@@ -69,6 +69,7 @@ quorum; 8 finished, but corruption left some keys lost or uncertain;
 COMMANDS = {
     "backup": "Take a full or incremental backup of TiKV stores.",
     "bench": "Measure backup speed on this machine.",
+    "changes": "List the transactions and row changes of a time range.",
     "completion": "Print a tab completion script for bash, zsh or fish.",
     "copy": "Copy backups and their base backups to another repository.",
     "delete": "Delete the named backups, complete or unfinished.",
@@ -87,12 +88,14 @@ COMMANDS = {
     "show": "Show the time range, statistics and files of one backup.",
     "tag": "Add or remove backup tags, which prune --keep-tag uses.",
     "tso": "Convert between TSO timestamps and calendar times.",
+    "undo": "Revert a transaction through SQL, and keep later writes.",
     "unpin": "Unpin backups, so that prune and delete can remove them.",
     "verify": "Check backups for corruption, or compare them with a store.",
 }
 _MODULES = {
     "backup": "bkctl.commands.backup.command",
     "bench": "bkctl.commands.bench",
+    "changes": "bkctl.commands.history.changes",
     "completion": "bkctl.commands.query.completion",
     "copy": "bkctl.commands.repo.copy",
     "delete": "bkctl.commands.repo.delete",
@@ -111,6 +114,7 @@ _MODULES = {
     "show": "bkctl.commands.query.show",
     "tag": "bkctl.commands.repo.tag",
     "tso": "bkctl.commands.query.tso",
+    "undo": "bkctl.commands.history.undo",
     "unpin": "bkctl.commands.repo.unpin",
     "verify": "bkctl.commands.repo.verify",
 }

@@ -154,6 +154,18 @@ def field_of(raw_key: bytes, key: bytes) -> bytes:
     return decode(raw_key[len(prefix) :])
 
 
+def split_hash_key(raw_key: bytes) -> tuple[bytes, bytes]:
+    """Return the name of the metadata hash that `raw_key` belongs to, and its field name.
+
+    Raise CorruptionError if the key is not a field of a hash.
+    """
+    # The last group of an encoded string is the first one that has padding.
+    marks = range(len(META) + 8, len(raw_key), 9)
+    end = next((at + 1 for at in marks if raw_key[at] != 0xFF), len(raw_key))
+    name = decode(raw_key[len(META) : end])
+    return name, field_of(raw_key, name)
+
+
 def _encode_id(number: int) -> bytes:
     return (number + _SIGN_BIT).to_bytes(8, "big")
 

@@ -6,8 +6,9 @@ require, and does not check foreign keys.
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -73,13 +74,13 @@ class StatementRejectedError(SqlError):
 class SqlClient:
     """A SQL session that reconnects between statements if needed. Statements run one at a time."""
 
-    def __init__(self, server: SqlServer) -> None:
-        """Open a SQL session on the TiDB server.
+    def __init__(self, server: SqlServer, settings: Sequence[str] = ()) -> None:
+        """Open a SQL session on the TiDB server. The statements `settings` run on each connection.
 
         Raise UsageError if PyMySQL is not installed or access is denied. Raise ClusterError if the
         server cannot be reached.
         """
-        self.server = server
+        self.server, self._settings = server, settings
         self._lock = threading.Lock()
         self._connection = self._connect()
 
@@ -102,6 +103,8 @@ class SqlClient:
                 ssl_ca=str(server.ca) if server.ca else None,
                 ssl_verify_identity=True if server.ca else None,
             )
+            for statement in self._settings:
+                connection.query(statement)
         except (pymysql.MySQLError, OSError, RuntimeError) as e:
             code, message = _parse_error(e)
             if code in _DENIED:
@@ -127,19 +130,29 @@ class SqlClient:
         """Run a statement with `values` for its `%s` placeholders and return its rows, or raise
         SqlError.
         """
-        import pymysql
+        with self._lock, _sql_errors(self.server):
+            self._check_session()
+            with self._connection.cursor() as cursor:
+                cursor.execute(statement, values or None)
+                return tuple(cursor.fetchall())
 
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[SqlTransaction]:
+        """Start a pessimistic transaction, which is rolled back unless the block commits it."""
         with self._lock:
+            self._check_session()
+            transaction = SqlTransaction(self.server, self._connection)
+            transaction.run("BEGIN PESSIMISTIC")
             try:
-                self._check_session()
-                with self._connection.cursor() as cursor:
-                    cursor.execute(statement, values or None)
-                    return tuple(cursor.fetchall())
-            except (pymysql.MySQLError, OSError) as e:
-                code, message = _parse_error(e)
-                is_lost = not code or code in _CLIENT_ERRORS or isinstance(e, OSError)
-                error = SqlError if is_lost else StatementRejectedError
-                raise error(f"{self.server}: {message} (error {code})", code) from None
+                yield transaction
+            except StatementRejectedError:
+                transaction.run("ROLLBACK")
+                raise
+            except BaseException:
+                self.close()  # a response may be pending, and TiDB rolls back by itself
+                raise
+            if not transaction.is_committed:
+                transaction.run("ROLLBACK")
 
     def _check_session(self) -> None:
         """Reconnect if necessary, because servers and proxies close idle sessions."""
@@ -149,6 +162,39 @@ class SqlClient:
             self._connection.ping(reconnect=False)
         except (pymysql.MySQLError, OSError):
             self._connection = self._connect()
+
+
+class SqlTransaction:
+    """A transaction, which fails instead of reconnecting if the connection is lost."""
+
+    def __init__(self, server: SqlServer, connection: Connection[Any]) -> None:
+        self._server, self._connection = server, connection
+        self.is_committed = False
+
+    def run(self, statement: str) -> int:
+        """Run a statement, and return the number of rows that it changed, or raise SqlError."""
+        with _sql_errors(self._server), self._connection.cursor() as cursor:
+            changed: int = cursor.execute(statement)
+            return changed
+
+    def commit(self) -> None:
+        """Commit the transaction, or raise SqlError."""
+        self.run("COMMIT")
+        self.is_committed = True
+
+
+@contextlib.contextmanager
+def _sql_errors(server: SqlServer) -> Iterator[None]:
+    """Convert PyMySQL's errors to SqlError."""
+    import pymysql
+
+    try:
+        yield
+    except (pymysql.MySQLError, OSError) as e:
+        code, message = _parse_error(e)
+        is_lost = not code or code in _CLIENT_ERRORS or isinstance(e, OSError)
+        error = SqlError if is_lost else StatementRejectedError
+        raise error(f"{server}: {message} (error {code})", code) from None
 
 
 # Access denied: for the database, the password, the host, or the lack of TLS.

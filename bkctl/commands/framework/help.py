@@ -14,6 +14,7 @@ _EVERYDAY = {
     "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name "
     "--resume --filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
+    "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --storage --log",
     "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-lock --json",
     "doctor": "--db --storage --raft-dir --wal-dir --master-key --work-dir --jobs --json",
@@ -27,6 +28,7 @@ _EVERYDAY = {
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --to --update --pd --as-new --tidb --rename --filter --start-key "
     "--end-key --dry-run",
+    "undo": "--txn --start-ts --end-ts --filter --tidb --apply --overwrite --pd --storage --log",
     "verify": "--storage --all --level --subset --against --topology --region-map --jobs",
 }
 # Options that every command has. Only --help-all shows them.

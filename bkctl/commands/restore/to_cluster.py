@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _MAX_SHOWN = 50
 
 
-def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: str | None) -> str | None:
+def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     """Return an option's value only if it was given on the command line.
 
     A value from an environment variable or the configuration file is replaced with None.

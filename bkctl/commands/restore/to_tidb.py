@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.codec.saved_text import decode_text
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import option
-from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore.to_cluster import only_if_given, record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.process.files.small import read_small
-from bkctl.process.shortage import os_error_reason
 from bkctl.tidb.rewrite.rename_rules import Renames
-from bkctl.tikv.sql import SqlServer
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -29,8 +23,6 @@ if TYPE_CHECKING:
     from bkctl.restore.tidb.run import RestoredTable, TablesResult
     from bkctl.ui.terminal.output import Page
 
-PASSWORD = "BKCTL_TIDB_PASSWORD"
-_MAX_PASSWORD_BYTES = 4096
 _MAX_SHOWN = 50
 _DIFFERENT, _PARTIAL = 5, 8
 
@@ -49,7 +41,7 @@ TiDb = Annotated[
 ]
 
 
-class IntoTidb(OptionGroup, frozen=True):
+class IntoTidb(TidbLogin, frozen=True):
     """Restore tables into a running TiDB
 
     The options for restoring tables from a backup as new tables in a TiDB cluster that is in use.
@@ -67,50 +59,6 @@ class IntoTidb(OptionGroup, frozen=True):
             ),
         ),
     ] = None
-    tidb_user: Annotated[
-        str,
-        option(
-            "--tidb-user",
-            metavar="NAME",
-            help=(
-                "User name for the --tidb connection. The password is read from the "
-                f"environment variable {PASSWORD}."
-            ),
-        ),
-    ] = "root"
-    tidb_password_file: Annotated[
-        Path | None,
-        option(
-            "--tidb-password-file",
-            metavar="FILE",
-            help="File that contains the password of --tidb-user.",
-        ),
-    ] = None
-    tidb_ca: Annotated[
-        Path | None,
-        option(
-            "--tidb-ca",
-            metavar="FILE",
-            help="CA certificate (PEM) for a TLS connection to --tidb.",
-        ),
-    ] = None
-
-    def password(self) -> str:
-        """Return the TiDB password from --tidb-password-file, or from the environment by default.
-
-        Raise UsageError if the file cannot be read.
-        """
-        file = self.tidb_password_file
-        if file is None:
-            return os.environ.get(PASSWORD, "")
-        try:
-            return decode_text(read_small(file, _MAX_PASSWORD_BYTES, waits=True)).rstrip("\r\n")
-        except (OSError, ValueError) as e:
-            why = os_error_reason(e) if isinstance(e, OSError) else "the file is not valid text"
-            raise UsageError(
-                f"--tidb-password-file {file}: {why}; specify a readable text file that "
-                "contains the TiDB password"
-            ) from None
 
 
 def into_tidb(
@@ -133,7 +81,7 @@ def into_tidb(
             raise UsageError(
                 f"--tidb restores entire tables and does not support {name}; remove {name}"
             )
-    server = SqlServer.at(address, tidb.tidb_user, tidb.password(), tidb.tidb_ca)
+    server = tidb.server(address)
     tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()))
     if dry_run:
         result = plan_tables(tables)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import format_ts
 from bkctl.repository.read.chain_reader import Answer, KeyState
 from bkctl.repository.read.row_decoder import Entry
-from bkctl.tidb.schema.table_info import Bits
+from bkctl.tidb.values.json_values import as_json, as_text
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
 from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
@@ -37,8 +37,6 @@ _STATES = {
 }
 _LONGEST, _SHORT = 300, 24
 _GAP = 2
-# Control characters other than tabs and line breaks mark a value as binary.
-_NO_TEXT = re.compile(r"[\x00-\x08\x0e-\x1f]")
 _UNCLEAR = re.compile(r'NULL|0x.*|".*|\s.*|.*\s|', re.DOTALL)
 
 
@@ -133,7 +131,7 @@ def format_value(value: bytes) -> str:
 
 def row_document(row: Row) -> dict[str, object]:
     """Return a table row as a JSON object that maps column names to values."""
-    return {name: _document(value) for name, value in row.items()}
+    return {name: as_json(value) for name, value in row.items()}
 
 
 def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
@@ -163,15 +161,10 @@ def row_in_line(row: Row, room: int) -> str:
     return _cut(line, room)
 
 
-def _document(value: bytes | None) -> object:
-    text = None if value is None else _decode_text(value)
-    return {"hex": value.hex().upper()} if value is not None and text is None else text
-
-
 def _format_column_value(value: bytes | None) -> str:
     if value is None:
         return "NULL"
-    text = _decode_text(value)
+    text = as_text(value)
     if text is None:
         return "0x" + value.hex().upper()
     return text if text.isprintable() and not _UNCLEAR.fullmatch(text) else _quoted(text)
@@ -179,17 +172,6 @@ def _format_column_value(value: bytes | None) -> str:
 
 def _in_line(text: str) -> str:
     return _quoted(text) if " " in text and text[0] != '"' else text
-
-
-def _decode_text(value: bytes) -> str | None:
-    """Return a column value as text, or None if it is binary."""
-    if isinstance(value, Bits):
-        return None
-    try:
-        text = value.decode()
-    except UnicodeDecodeError:
-        return None
-    return None if _NO_TEXT.search(text) else text
 
 
 def _quoted(text: str) -> str:

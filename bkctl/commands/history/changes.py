@@ -1,0 +1,242 @@
+"""`bkctl changes`: lists the transactions and row changes of a time range."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.commands.history.selection import Selection
+from bkctl.commands.history.sources import HistorySources, open_history
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
+from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.restore.to_cluster import only_if_given
+from bkctl.errors import UsageError, missing_library
+from bkctl.ui.reports.changes import describe_ddl, print_transactions, print_transactions_json
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.history.changes import ChangeBatch
+    from bkctl.history.ddl import Ddl
+    from bkctl.history.model import History
+    from bkctl.history.schemas import PhysicalTable
+
+HELP = """\
+Prints one line per transaction and DDL statement that was committed after --start-ts and up to
+--end-ts (default: the newest time that the source has). Large transactions are marked, and bkctl
+undo reverts one. With --format, the rows are written with their values before and after each
+change, ordered by table and key.
+
+The source is a running cluster (--pd), its stores (--db), or a repository and a br log backup
+(--storage and --log), which also has what GC has removed. A repository alone gives the net
+difference between the backups at the two times.
+
+\b
+Example:
+  bkctl changes --pd 10.0.0.1:2379 --start-ts -10m --filter 'shop.*'
+  bkctl changes --pd 10.0.0.1:2379 --txn 463269003264000001 --format jsonl
+  bkctl changes shop.orders_r625 --storage /backups --log /logs --start-ts -3d
+  bkctl changes --storage /backups --start-ts -24h --format parquet --to s3://lake/monday
+
+\b
+Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
+source does not have the time range; 3 the stores do not have some of the keys;
+4 transaction locks; 5 a backup is corrupt; 129/130/143 interrupted.
+"""
+
+
+class Format(str, Enum):
+    """The formats in which rows can be written."""
+
+    JSONL = "jsonl"
+    CSV = "csv"
+    PARQUET = "parquet"
+
+
+RowKey = Annotated[
+    str | None,
+    typer.Argument(metavar="[KEY]", help="List only the changes of this row: shop.orders_r625."),
+]
+# In a configuration file, these two options are meant for export.
+RowFormat = Annotated[
+    str | None,
+    typer.Option(
+        "--format",
+        metavar="jsonl|csv|parquet",
+        callback=only_if_given,
+        help="Write the changed rows in this format, instead of listing the transactions.",
+    ),
+]
+To = Annotated[
+    str | None,
+    typer.Option(
+        "--to",
+        metavar="DIR|URL",
+        callback=only_if_given,
+        help="With --format, write files to this empty directory or URL instead of to stdout.",
+    ),
+]
+
+
+def changes(
+    *,
+    key: RowKey = None,
+    selection: Selection,
+    row_format: RowFormat = None,
+    to: To = None,
+    sources: HistorySources,
+    output: Output,
+) -> None:
+    """Run `bkctl changes`."""
+    from bkctl.history.changes import select_tables
+    from bkctl.history.ddl import list_ddl
+    from bkctl.history.schemas import physical_tables
+
+    start_ts, wanted = selection.checked_start(), table_filter(selection.tables)
+    chosen_format = _check_format(row_format, to, as_json=output.json)
+    with open_history(sources, start_ts, selection.end_ts) as history:
+        selection.check_source(is_net=history.is_net)
+        selected = select_tables(physical_tables(history), wanted)
+        raw_key = None
+        if key is not None:
+            raw_key, selected = _find_row(key, selected)
+        ddl = [] if selection.txn or key else list_ddl(history, selected, wanted)
+        batches = _read(history, selected, selection, raw_key)
+        if chosen_format is None:
+            _list_transactions(history, batches, ddl, sources, as_json=output.json)
+        else:
+            for each in ddl:
+                log.info("ddl", describe_ddl(each))
+            if to is None:
+                _write_to_stdout(batches, chosen_format)
+            else:
+                _write_files(history, batches, ddl, chosen_format, to, sources, output.json)
+        for note in history.notes:
+            log.warning("note", note)
+
+
+def _check_format(text: str | None, to: str | None, *, as_json: bool) -> Format | None:
+    if text is None:
+        if to is not None:
+            raise UsageError("--to requires --format jsonl, csv or parquet")
+        return None
+    try:
+        chosen = Format(text.strip().lower())
+    except ValueError:
+        raise UsageError(f"--format {text!a} is not one of jsonl, csv and parquet") from None
+    if to is None and chosen is Format.PARQUET:
+        raise UsageError("--format parquet requires --to, because each table has its own files")
+    if to is None and as_json:
+        raise UsageError("--json and --format both write to stdout; remove --json, or add --to")
+    if to is not None or chosen is not Format.JSONL:
+        try:
+            import pyarrow  # noqa: F401 - the file writers need it
+        except ImportError:
+            raise missing_library("writing changes as files or CSV", "pyarrow>=19") from None
+    return chosen
+
+
+def _find_row(text: str, tables: Sequence[PhysicalTable]) -> tuple[bytes, list[PhysicalTable]]:
+    """Return the raw key of the row that the user named, and its table."""
+    from bkctl.tidb.schema.named_keys import NamedKeys
+    from bkctl.tidb.tablecodec import row_of
+
+    if is_named(text, KeyFormat.HEX):
+        # If several tables had a name, it means the one that had it last.
+        definitions = sorted(
+            (d for each in tables for d in each.definitions), key=lambda d: d.since
+        )
+        newest = {each.info.full_name.lower(): each.info for each in definitions}
+        raw_key = NamedKeys(newest.values()).key(text.strip())
+    else:
+        raw_key = parse_key(text, KeyFormat.HEX)
+    row = row_of(raw_key)
+    found = [each for each in tables if row is not None and each.id == row[0]]
+    if not found:
+        raise UsageError(f"{text!a} is not a row of a selected table; write it like db.table_r7")
+    return raw_key, found
+
+
+def _read(
+    history: History, tables: Sequence[PhysicalTable], selection: Selection, key: bytes | None
+) -> Iterator[ChangeBatch]:
+    from bkctl.history.changes import read_changes
+
+    is_found = False
+    for table in tables:
+        for batch in read_changes(history, table, selection.txn, key):
+            is_found = True
+            yield batch
+    if selection.txn is not None and not is_found:
+        raise selection.not_found(history.end_ts)
+
+
+def _list_transactions(
+    history: History,
+    batches: Iterable[ChangeBatch],
+    ddl: Sequence[Ddl],
+    sources: HistorySources,
+    *,
+    as_json: bool,
+) -> None:
+    from bkctl.history.scratch import scratch_database
+    from bkctl.history.summary import Transactions
+
+    with scratch_database(sources.access.work_dir) as database:
+        found = Transactions(database, batches, history.end_ts if history.is_net else None)
+        if as_json:
+            print_transactions_json(history, found, ddl)
+        else:
+            print_transactions(Page.of_stdout(), history, found, ddl)
+
+
+def _write_to_stdout(batches: Iterable[ChangeBatch], row_format: Format) -> None:
+    if row_format is Format.JSONL:
+        from bkctl.history.output.rows import json_lines
+
+        sys.stdout.buffer.writelines(map(json_lines, batches))
+    else:
+        from bkctl.history.output.files import write_csv
+
+        write_csv(batches, sys.stdout.buffer)
+
+
+def _write_files(
+    history: History,
+    batches: Iterable[ChangeBatch],
+    ddl: Sequence[Ddl],
+    row_format: Format,
+    to: str,
+    sources: HistorySources,
+    as_json: bool,
+) -> None:
+    from bkctl.export.output.check_destination import check_apart_from_stores
+    from bkctl.history.output.files import ChangeFiles
+    from bkctl.process.folders import PrivateFolder
+    from bkctl.storage.url import open_storage
+
+    spec = parse_storage_option(to)
+    check_apart_from_stores(
+        spec, (each.path for each in sources.access.openings(sources.db)) if sources.db else ()
+    )
+    with (
+        open_storage(spec) as storage,
+        PrivateFolder("bkctl-changes-", sources.access.work_dir) as folder,
+    ):
+        files = ChangeFiles(storage, row_format.value, folder)
+        files.write(batches)
+        document = files.finish(history, ddl)
+    for column in sorted(files.widened):
+        log.warning("note", f"{column} has values that need a wider Parquet type in some files")
+    if as_json:
+        print_json(document)
+    else:
+        counts = format_count(files.rows, "row change"), format_count(len(files.names), "file")
+        Page.of_stdout().line(f"{spec}: {counts[0]} in {counts[1]}")

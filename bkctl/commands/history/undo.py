@@ -1,0 +1,205 @@
+"""`bkctl undo`: reverts a transaction or a time range through SQL, and keeps later writes."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.codec.tso import format_ts, parse_timestamp
+from bkctl.commands.history.selection import Selection
+from bkctl.commands.history.sources import HistorySources, open_history
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.tidb_login import TidbLogin
+from bkctl.commands.restore.to_cluster import only_if_given
+from bkctl.errors import ClusterError, UsageError
+from bkctl.tikv.sql import SqlClient, SqlError
+from bkctl.ui.progress.periodic import PERIOD_SECONDS
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import Page
+
+if TYPE_CHECKING:
+    from bkctl.history.undo.steps import Plan
+    from bkctl.tidb.table_filter import TableFilter
+
+HELP = """\
+Reverts the transaction --txn, or all commits after --start-ts and up to --end-ts. Only the columns
+that they changed are reset, and only where nobody has written them since. Other rows are conflicts,
+which are listed and left alone. The sources are those of bkctl changes.
+
+Without --apply, nothing is changed: the SQL is printed for review. With --apply, it runs in small
+transactions, and other clients can keep writing. Each statement checks the values that it expects.
+After an interruption, repeat the command. Foreign keys are not checked, and do not cascade.
+
+\b
+Example:
+  bkctl undo --txn 463269003264000001 --pd 10.0.0.1:2379 >undo.sql
+  bkctl undo --txn 463269003264000001 --pd 10.0.0.1:2379 \\
+      --tidb 10.0.0.1:4000 --apply
+  bkctl undo --txn 463269003264000001 --storage /backups --log /logs \\
+      --pd 10.0.0.1:2379 --tidb 10.0.0.1:4000 --apply
+
+\b
+Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
+source does not have the time range; 3 the stores do not have some of the keys;
+4 transaction locks; 5 a backup is corrupt; 8 tables were left out, or
+conflicts remain after --apply; 129/130/143 interrupted.
+"""
+
+TiDb = Annotated[
+    str | None,
+    typer.Option(
+        "--tidb",
+        metavar="HOST:PORT",
+        callback=only_if_given,
+        help="TiDB server that has the tables; --apply requires it.",
+    ),
+]
+Apply = Annotated[
+    bool, typer.Option("--apply", help="Run the statements instead of printing them.")
+]
+Overwrite = Annotated[
+    bool,
+    typer.Option(
+        "--overwrite", help="Revert conflicting rows too, which discards the later writes to them."
+    ),
+]
+_INCOMPLETE = 8
+
+
+def undo(
+    *,
+    ctx: typer.Context,
+    selection: Selection,
+    tidb: TiDb = None,
+    apply: Apply = False,
+    overwrite: Overwrite = False,
+    login: TidbLogin,
+    sources: HistorySources,
+    output: Output,
+) -> None:
+    """Run `bkctl undo`."""
+    from bkctl.history.scratch import scratch_database
+    from bkctl.history.undo.steps import SESSION_SETTINGS, Plan
+    from bkctl.ui.reports import undo as reports
+
+    selection.checked_start()
+    _check_options(ctx, selection, tidb, apply=apply, overwrite=overwrite)
+    wanted = table_filter(selection.tables)
+    with contextlib.ExitStack() as stack:
+        sql = None
+        if tidb is not None:
+            sql = stack.enter_context(SqlClient(login.server(tidb), SESSION_SETTINGS))
+        plan = Plan(stack.enter_context(scratch_database(sources.access.work_dir)))
+        title = _make_plan(plan, sources, selection, wanted, sql, overwrite=overwrite)
+        for note in plan.notes:
+            log.warning("note", note)
+        for table, reason in plan.left_out.items():
+            log.warning("left_out", f"table {table}: it is left out, because {reason}")
+        if apply and sql is not None:
+            _apply(sql, plan)
+        if output.json:
+            reports.print_undo_json(plan)
+        elif apply:
+            reports.print_result(Page.of_stdout(), plan)
+        else:
+            reports.print_script(plan, title)
+            for line in reports.summary_lines(plan, is_applied=False):
+                log.info("summary", line)
+        if not plan.counts and not plan.left_out:
+            log.info("summary", "no selected row differs between the two times")
+        elif not apply:
+            log.info("summary", "nothing was changed; add --apply to run the statements")
+        if plan.left_out or (apply and plan.total("conflicts")):
+            raise typer.Exit(_INCOMPLETE)
+
+
+def _check_options(
+    ctx: typer.Context, selection: Selection, tidb: str | None, *, apply: bool, overwrite: bool
+) -> None:
+    for name, is_set in (("apply", apply), ("overwrite", overwrite)):
+        source = ctx.get_parameter_source(name)
+        if is_set and source is not None and source.name != "COMMANDLINE":
+            raise UsageError(f"{name} is accepted only on the command line, as --{name}")
+    if apply and tidb is None:
+        raise UsageError("--apply requires --tidb HOST:PORT, the server that runs the statements")
+    if selection.txn is None and selection.end_ts is None:
+        raise UsageError("specify --txn ID, or both --start-ts and --end-ts")
+
+
+def _make_plan(
+    plan: Plan,
+    sources: HistorySources,
+    selection: Selection,
+    wanted: TableFilter | None,
+    sql: SqlClient | None,
+    *,
+    overwrite: bool,
+) -> str:
+    """Fill `plan` from the history, and return a sentence that says what it reverts."""
+    from bkctl.history.undo.live_table import describe_difference
+    from bkctl.history.undo.plan import UndoRequest, plan_undo
+
+    start_ts, recently = selection.checked_start(), parse_timestamp("-10s")
+    with contextlib.ExitStack() as stack:
+        # The writes after the selected ones are needed too, but backups do not have them.
+        history = stack.enter_context(open_history(sources, start_ts, None))
+        selection.check_source(is_net=history.is_net)
+        if history.is_net:
+            history = stack.enter_context(open_history(sources, start_ts, selection.end_ts))
+        end_ts = history.end_ts if selection.end_ts is None else int(selection.end_ts)
+        if end_ts > history.end_ts and not history.is_net:
+            raise UsageError(
+                f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
+                f"{history.end_ts} ({format_ts(history.end_ts)})"
+            )
+        check_live = partial(describe_difference, sql) if sql else lambda table: ""
+        request = UndoRequest(selection.txn, end_ts, overwrite)
+        plan_undo(history, wanted, request, plan, check_live)
+        plan.notes += history.notes
+        if selection.txn is not None and not plan.counts and not plan.left_out:
+            raise selection.not_found(history.end_ts)
+    if sources.pd is None or history.end_ts < recently:
+        plan.notes.append(
+            f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
+            "if it left another value. With --pd, all later writes are seen"
+        )
+    if selection.txn is not None:
+        return f"Undo of transaction {selection.txn}"
+    last = min(end_ts, history.end_ts)
+    return f"Undo of the commits after {format_ts(history.start_ts)} up to {format_ts(last)}"
+
+
+def _apply(sql: SqlClient, plan: Plan) -> None:
+    from bkctl.history.undo.apply import Applier
+
+    total = sum(map(plan.total, ("delete", "update", "insert")))
+    try:
+        Applier(sql, plan, _progress(total)).run()
+    except SqlError as e:
+        raise ClusterError(
+            f"{e}; the undo is incomplete. Repeat the command to revert the remaining rows"
+        ) from None
+    except KeyboardInterrupt:
+        log.warning("note", "the undo is incomplete; repeat the command to revert the other rows")
+        raise
+
+
+def _progress(total: int) -> Callable[[int], None]:
+    """Return a function that counts finished rows, and reports them every few seconds."""
+    done, shown_at = 0, time.monotonic()
+
+    def advance(rows: int) -> None:
+        nonlocal done, shown_at
+        done += rows
+        if time.monotonic() - shown_at >= PERIOD_SECONDS:
+            shown_at = time.monotonic()
+            log.info("progress", f"{done:,} of {format_count(total, 'row')} done")
+
+    return advance

@@ -1,0 +1,119 @@
+"""Turns the key versions of a history into batches of row changes with before and after images."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.history.model import History, KeyHistory
+from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
+from bkctl.tidb.values.table_decoder import TableRows
+
+INSERT, UPDATE, DELETE = OPERATIONS = ("insert", "update", "delete")
+BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
+
+
+class Change(Struct, frozen=True, gc=False):
+    """What one transaction did to one row. An image is None if the row did not exist."""
+
+    key: bytes
+    start_ts: int
+    commit_ts: int
+    before: bytes | None
+    after: bytes | None
+
+    @property
+    def operation(self) -> str:
+        """`insert`, `update` or `delete`."""
+        return INSERT if self.before is None else DELETE if self.after is None else UPDATE
+
+
+class ChangeBatch(Struct, frozen=True):
+    """Changes of one table or partition that were committed under the same definition."""
+
+    table_id: int
+    definition: Definition
+    changes: Sequence[Change]
+
+
+def select_tables(
+    tables: Sequence[PhysicalTable], wanted: TableFilter | None
+) -> list[PhysicalTable]:
+    """Return the tables and partitions that a filter selects, or raise UsageError if none."""
+    if not tables:
+        raise UsageError("cannot list row changes: the source has no TiDB schemas")
+    selected = [table for table in tables if table.matches(wanted)]
+    if wanted is not None and not selected:
+        raise UsageError("--filter: no table had a matching name in this time range")
+    return selected
+
+
+def changed_rows(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
+    """Yield the history of each changed row of a table or partition."""
+    rows = TablePart(table.id)
+    return history.changed(rows.prefix, rows.end)
+
+
+def read_changes(
+    history: History, table: PhysicalTable, txn: int | None = None, key: bytes | None = None
+) -> Iterator[ChangeBatch]:
+    """Yield the changes of a table's rows; those of one row come in the order of their commits.
+
+    `txn` limits them to the transaction with that start timestamp, and `key` to one row.
+    """
+    rows = changed_rows(history, table) if key is None else history.changed(key, key + b"\0")
+    changes: list[Change] = []
+    size = 0
+    for row in rows:
+        before = row.before
+        for version in row.versions:
+            after = version.value
+            if version.is_lock or after == before:
+                continue
+            if txn is None or version.start_ts == txn:
+                changes.append(Change(row.key, version.start_ts, version.commit_ts, before, after))
+                size += len(before or b"") + len(after or b"")
+                if len(changes) >= BATCH_ROWS or size >= BATCH_BYTES:
+                    yield from _by_definition(table, changes, history.is_net)
+                    changes, size = [], 0
+            before = after
+    yield from _by_definition(table, changes, history.is_net)
+
+
+def _by_definition(
+    table: PhysicalTable, changes: list[Change], is_net: bool
+) -> Iterator[ChangeBatch]:
+    if changes and (is_net or len(table.definitions) == 1):
+        yield ChangeBatch(table.id, table.definitions[-1], changes)
+        return
+    groups: dict[Definition, list[Change]] = {}
+    commit_ts, group = 0, list[Change]()
+    for change in changes:
+        if change.commit_ts != commit_ts:
+            commit_ts = change.commit_ts
+            group = groups.setdefault(table.at(commit_ts), [])
+        group.append(change)
+    for definition in sorted(groups, key=lambda each: each.since):
+        yield ChangeBatch(table.id, definition, groups[definition])
+
+
+@contextlib.contextmanager
+def decoding(
+    definition: Definition, keys: Sequence[bytes], values: Sequence[bytes]
+) -> Iterator[TableRows]:
+    """Provide the columns of stored rows, and name the row if one turns out to be corrupt."""
+    handles = ByteStrings.of([key[RECORD_SIZE:] for key in keys])
+    try:
+        yield TableRows(definition.model, handles, ByteStrings.of(values))
+    except DamagedRowError as e:
+        raise CorruptionError(
+            f"table {definition.info.full_name}: cannot decode a version of the row with key "
+            f"{keys[e.row].hex().upper()}: {e}"
+        ) from None

@@ -1,0 +1,76 @@
+"""Lists the DDL statements that finished in a history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError
+from bkctl.history.model import History
+from bkctl.history.schemas import PhysicalTable
+from bkctl.tidb.schema.ddl_jobs import DdlJob
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import hash_range
+
+
+class Ddl(Struct, frozen=True, order=True):
+    """A DDL statement, or in a net difference a description of its effect."""
+
+    commit_ts: int
+    database: str
+    statement: str
+
+
+class _Job(DdlJob, frozen=True):
+    schema_name: str = ""
+    table_name: str = ""
+    query: str = ""
+
+
+def list_ddl(
+    history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
+) -> list[Ddl]:
+    """Return the DDL that affected the selected `tables` or entire databases, oldest first."""
+    if history.is_net:
+        return sorted(set(_net_effects(history, tables)))
+    ids = {each.info.id for table in tables for each in table.definitions}
+    found = []
+    for each in history.changed(*hash_range(b"DDLJobHistory")):
+        for version in each.versions:
+            if version.value is None or version.is_lock:
+                continue
+            job = _decode(version.value)
+            is_wanted = (
+                wanted is None
+                or not job.table_id
+                or not ids.isdisjoint({job.table_id, *job.resulting_ids})
+                or wanted.takes(job.schema_name, job.table_name)
+            )
+            if job.has_succeeded and is_wanted:
+                statement = job.query or f"(DDL job of type {job.type} on {job.table_name})"
+                found.append(Ddl(version.commit_ts, job.schema_name, statement))
+    return sorted(found)
+
+
+def _decode(value: bytes) -> _Job:
+    try:
+        return msgspec.json.decode(value, type=_Job)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
+        raise CorruptionError(f"cannot read TiDB's DDL history: invalid DDL job ({e})") from None
+
+
+def _net_effects(history: History, tables: Sequence[PhysicalTable]) -> Iterator[Ddl]:
+    for table in tables:
+        first, last = table.definitions[0], table.definitions[-1]
+        name = last.info.physical_names[table.id]
+        if not table.exists:
+            effect = f"({name} was dropped or truncated)"
+        elif first.since > history.start_ts:
+            effect = f"({name} was created or truncated)"
+        elif first is not last:
+            effect = f"({last.info.full_name} was altered)"
+        else:
+            continue
+        yield Ddl(history.end_ts, last.info.database.name, effect)

@@ -1,0 +1,124 @@
+"""Writes row changes to a stream, or to files in an empty directory or under a prefix.
+
+{db}.{table}.{number}.jsonl, .csv or .parquet      one table with one set of columns
+metadata                                           JSON; written last
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec.structs import asdict
+
+from bkctl.errors import UsageError
+from bkctl.export.formats.arrow import TooNarrowError
+from bkctl.export.formats.csv_sql import CsvRows
+from bkctl.export.model.file_names import METADATA, file_name
+from bkctl.export.output.files import OutputFile, ParquetFile, RowsFile, TextFile
+from bkctl.history.changes import ChangeBatch
+from bkctl.history.ddl import Ddl
+from bkctl.history.model import History
+from bkctl.history.output.rows import flat_columns, flat_rows, json_lines
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.table_info import Column
+
+_FILE_BYTES = 256 << 20
+
+
+def write_csv(batches: Iterable[ChangeBatch], stream: BinaryIO) -> None:
+    """Write changes as CSV, with a header line wherever the columns change."""
+    head = b""
+    for batch in batches:
+        text = CsvRows("", flat_columns(batch.definition))
+        if text.head != head:
+            stream.write(head := text.head)
+        with flat_rows(batch) as rows:
+            stream.writelines(text.of(rows))
+
+
+class ChangeFiles:
+    """Writes changes to files in `folder`, and moves each finished file to `storage`."""
+
+    def __init__(self, storage: Storage, file_format: str, folder: Path) -> None:
+        """Raise UsageError if the storage is not empty."""
+        if next(storage.list(), None) is not None:
+            raise UsageError(f"--to {storage.url}: it is not empty; specify a new directory")
+        self._storage, self._format, self._folder = storage, file_format, folder
+        self._open: dict[tuple[str, str], _OpenFile] = {}
+        self._started = self.rows = 0
+        self.names: list[str] = []
+        self.widened: set[str] = set()
+        """The Parquet columns that have a more permissive type in some of a table's files."""
+
+    def write(self, batches: Iterable[ChangeBatch]) -> None:
+        """Write and store all changes."""
+        for _, own in groupby(batches, lambda batch: batch.table_id):
+            for batch in own:
+                self._write_batch(batch)
+                self.rows += len(batch.changes)
+            for layout in list(self._open):
+                self._save(layout)
+
+    def finish(self, history: History, ddl: Sequence[Ddl]) -> dict[str, object]:
+        """Mark the output as complete, and return the metadata that describes it."""
+        document: dict[str, object] = {
+            "start_ts": str(history.start_ts),
+            "end_ts": str(history.end_ts),
+            "net": history.is_net,
+            "rows": self.rows,
+            "files": self.names,
+            "ddl": [{**asdict(each), "commit_ts": str(each.commit_ts)} for each in ddl],
+        }
+        self._storage.write(METADATA, json.dumps(document, indent=2).encode() + b"\n")
+        return document
+
+    def _write_batch(self, batch: ChangeBatch, wide: frozenset[int] = frozenset()) -> None:
+        info, columns = batch.definition.info, flat_columns(batch.definition)
+        layout = info.full_name, repr(columns)
+        if layout not in self._open:
+            name = file_name(info.database.name, info.name, self._started, 0, self._format)
+            self._started += 1
+            self._open[layout] = _OpenFile(self._folder / name, self._format, columns, wide)
+        file = self._open[layout]
+        try:
+            file.write(batch)
+        except TooNarrowError as e:
+            self._save(layout)
+            self.widened.update(f"{info.full_name}: {columns[id].name.text}" for id in e.column_ids)
+            self._write_batch(batch, file.wide.union(e.column_ids))
+        else:
+            if file.output.size >= _FILE_BYTES:
+                self._save(layout)
+
+    def _save(self, layout: tuple[str, str]) -> None:
+        file = self._open.pop(layout)
+        path = (file.rows or file.output).finish(sync=True).path
+        if file.is_empty:
+            path.unlink()
+        else:
+            self._storage.save_file(path.name, path)
+            self.names.append(path.name)
+
+
+class _OpenFile:
+    def __init__(
+        self, path: Path, file_format: str, columns: list[Column], wide: frozenset[int]
+    ) -> None:
+        self.output, self.wide, self.is_empty = OutputFile(path, None), wide, True
+        self.rows: RowsFile | None = None
+        if file_format == "csv":
+            self.rows = TextFile(self.output, CsvRows("", columns), "none")
+        elif file_format == "parquet":
+            self.rows = ParquetFile(self.output, columns, wide, "zstd")
+
+    def write(self, batch: ChangeBatch) -> None:
+        if self.rows is None:
+            self.output.write(json_lines(batch))
+        else:
+            with flat_rows(batch) as rows:
+                self.rows.write(rows)
+        self.is_empty = False

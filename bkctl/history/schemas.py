@@ -1,0 +1,142 @@
+"""Tracks the definition that each table and partition had at every moment of a history."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from functools import cached_property
+from itertools import groupby
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError
+from bkctl.history.model import History
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo, read_database, read_table
+from bkctl.tidb.schema.table_info import PUBLIC, Table
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, split_hash_key
+from bkctl.tidb.values.encode_default import with_read_time
+from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
+
+
+class Definition(Struct, frozen=True, dict=True, eq=False):
+    """A table as it was defined from the timestamp `since` on."""
+
+    since: int
+    info: TableInfo
+
+    @cached_property
+    def model(self) -> Table:
+        """The parsed definition. Raises UnsupportedTableError if it has an unknown feature."""
+        try:
+            return with_read_time(read_known_model(self.info.document), self.since)
+        except UnsupportedTableError as e:
+            raise UnsupportedTableError(
+                f"table {self.info.full_name}: {e}, or exclude the table with --filter"
+            ) from None
+
+
+class PhysicalTable(Struct):
+    """The definitions under which a table ID or partition ID held rows, oldest first.
+
+    `exists` says whether the ID is still in use at the end of the history.
+    """
+
+    id: int
+    definitions: list[Definition]
+    exists: bool = True
+
+    def at(self, ts: int) -> Definition:
+        """Return the definition at a timestamp, or the first one if the ID was not public yet."""
+        found = bisect_right(self.definitions, ts, key=lambda each: each.since)
+        return self.definitions[max(found - 1, 0)]
+
+    def matches(self, wanted: TableFilter | None) -> bool:
+        """Return whether any of the table's names is selected; by default, user tables are."""
+        if wanted is None:
+            return not self.definitions[-1].info.database.is_system
+        return any(each.info.matches(wanted) for each in self.definitions)
+
+
+class _Event(Struct, frozen=True):
+    """A new definition under a database ID and table ID, or None if the table was removed."""
+
+    ts: int
+    ids: tuple[int, int]
+    table: TableInfo | None
+
+
+class _State(Struct):
+    state: int = PUBLIC
+
+
+def physical_tables(history: History) -> list[PhysicalTable]:
+    """Return every table and partition that existed at some time in a history, in key order."""
+    listed_databases, listed_tables = history.schemas()
+    events, dropped = _read_meta_changes(history, {each.id: each for each in listed_databases})
+    found: dict[int, PhysicalTable] = {}
+    current: dict[tuple[int, int], TableInfo] = {}
+
+    def define(ts: int, table: TableInfo) -> None:
+        current[table.database.id, table.id] = table
+        for id in _row_ids(table):
+            physical = found.setdefault(id, PhysicalTable(id, []))
+            physical.definitions.append(Definition(ts, table))
+            physical.exists = True
+
+    for table in listed_tables:
+        define(history.start_ts, table)
+    for ts, group in groupby(events, lambda event: event.ts):
+        # One transaction can move an ID between tables or databases, so removals come first.
+        changed = list(group)
+        for event in changed:
+            for id in _row_ids(current.pop(event.ids)) if event.ids in current else ():
+                found[id].exists = False
+        for event in changed:
+            if event.table is not None:
+                define(ts, event.table)
+    for physical in found.values():
+        physical.exists &= physical.definitions[-1].info.database.id not in dropped
+    return [found[id] for id in sorted(found)]
+
+
+def _row_ids(table: TableInfo) -> list[int]:
+    return [each.id for each in table.partitions] or [table.id]
+
+
+def _read_meta_changes(
+    history: History, databases: dict[int, DatabaseInfo]
+) -> tuple[list[_Event], set[int]]:
+    """Return the changes of table definitions in time order, and the IDs of dropped databases.
+
+    New databases are added to `databases`.
+    """
+    dropped: set[int] = set()
+    changes: list[tuple[int, int, int, bytes | None]] = []
+    for each in history.changed(SCHEMAS, SCHEMAS_END):
+        name, field = split_hash_key(each.key)
+        versions = [version for version in each.versions if not version.is_lock]
+        if name == b"DBs" and versions:
+            id = int(field.removeprefix(b"DB:"))
+            databases.update((id, read_database(one.value)) for one in versions if one.value)
+            if versions[-1].value is None:
+                dropped.add(id)
+        elif field.startswith(b"Table:"):
+            ids = int(name.removeprefix(b"DB:")), int(field.removeprefix(b"Table:"))
+            changes += ((version.commit_ts, *ids, version.value) for version in versions)
+    events = [
+        _Event(ts, (database_id, table_id), _public_table(databases[database_id], value))
+        for ts, database_id, table_id, value in sorted(changes, key=lambda change: change[0])
+        if database_id in databases
+    ]
+    return events, dropped
+
+
+def _public_table(database: DatabaseInfo, value: bytes | None) -> TableInfo | None:
+    if value is None:
+        return None
+    table = read_table(database, value)
+    try:
+        return table if msgspec.json.decode(value, type=_State).state == PUBLIC else None
+    except msgspec.MsgspecError as e:
+        raise CorruptionError(f"table {table.full_name}: its metadata is corrupt: {e}") from None

@@ -1,0 +1,81 @@
+"""Writes column values as SQL literals that TiDB stores and compares without changing them."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError
+from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.schema.ddl import quoted, string_literal
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.json_text import json_for_loading
+from bkctl.tidb.values.table_decoder import ColumnCells
+
+NULL = "NULL"
+# TiDB stores these as UTF-8, and converts them when they are cast to bytes.
+_CONVERTED_CHARSETS = frozenset({"gbk", "gb18030"})
+
+
+def literals(column: Column, cells: ColumnCells) -> list[str]:
+    """Return the literal of each value of a column. A literal has no control characters."""
+    found = _literals(column, cells.values)
+    for row in np.flatnonzero(cells.is_null).tolist():
+        found[row] = NULL
+    return found
+
+
+def exact_value(column: Column) -> str:
+    """Return an expression for a column that ignores its collation when it is compared."""
+    name = quoted(column.name.text)
+    if column.type.kind not in kinds.TEXTS or column.type.charset == "binary":
+        return name
+    if column.type.charset in _CONVERTED_CHARSETS:
+        name = f"CONVERT({name} USING utf8mb4)"
+    return f"CAST({name} AS BINARY)"
+
+
+def bytes_literal(value: bytes, *, is_ascii_only: bool = False) -> str:
+    """Return a string literal for text, and a hexadecimal literal for anything else."""
+    try:
+        return _text_literal(value.decode("ascii" if is_ascii_only else "utf-8"))
+    except UnicodeDecodeError:
+        return f"x'{value.hex().upper()}'"
+
+
+def _literals(column: Column, values: ByteStrings) -> list[str]:
+    kind = column.type.kind
+    if kind in kinds.REALS:
+        numbers = kinds.reals(values)
+        exact = numbers.astype(np.float32) if kind == kinds.FLOAT else numbers
+        # Without an exponent, the literal would be a DECIMAL.
+        return [text if "e" in text else f"{text}e0" for text in map(repr, exact.tolist())]
+    if kind == kinds.BIT or (
+        kind in (kinds.ENUM, kinds.SET) and "" in (column.type.elements or ())
+    ):
+        return list(map(str, kinds.unsigned(values).tolist()))
+    if kind == kinds.JSON:
+        return [_json_literal(row, stored) for row, stored in enumerate(values.tolist())]
+    texts = kinds.texts(column, values).tolist()
+    if kind in kinds.NUMBERS:
+        return [text.decode() for text in texts]
+    if kind in kinds.TEXTS and column.type.charset == "binary":
+        return [f"x'{text.hex().upper()}'" for text in texts]
+    is_ascii_only = holds_unchecked_bytes(column)
+    return [bytes_literal(text, is_ascii_only=is_ascii_only) for text in texts]
+
+
+def _text_literal(text: str) -> str:
+    literal = string_literal(text)
+    return literal if literal.isprintable() else f"_utf8mb4 x'{text.encode().hex().upper()}'"
+
+
+def _json_literal(row: int, stored: bytes) -> str:
+    try:
+        text, typed = json_for_loading(stored) if stored else ("", [])
+    except CorruptionError as e:
+        raise DamagedRowError(row, str(e)) from None
+    before, after = json_wrapper(typed)
+    return f"{before.decode()}CAST({_text_literal(text)} AS JSON){after.decode()}"

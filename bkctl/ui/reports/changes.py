@@ -1,0 +1,115 @@
+"""Print the transactions and DDL statements of a time range as text or JSON."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from bkctl.codec.tso import LOGICAL_BITS, format_ts
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+
+if TYPE_CHECKING:
+    from bkctl.history.ddl import Ddl
+    from bkctl.history.model import History
+    from bkctl.history.summary import Transaction, Transactions
+
+_LARGEST = 5
+# A transaction stands out if it has at least this share of the rows of the largest one.
+_LARGE_SHARE = 10
+_LEAST_LARGE_ROWS = 100
+_MAX_STATEMENT = 300
+_HEADER = f"  {'committed':24}  {'transaction':18}  {'rows':>9}  changes"
+
+
+def print_transactions(
+    page: Page, history: History, transactions: Transactions, ddl: Sequence[Ddl]
+) -> None:
+    """Print a line for each transaction and DDL statement in commit order, and then the largest."""
+    largest = transactions.largest(_LARGEST)
+    large = max(_LEAST_LARGE_ROWS, largest[0].rows // _LARGE_SHARE) if largest else 0
+    count = rows = 0
+
+    def lines() -> Iterator[tuple[int, str, bool]]:
+        nonlocal count, rows
+        for each in transactions:
+            count, rows = count + 1, rows + each.rows
+            yield each.commit_ts, _line(each), each.rows >= large
+
+    if largest or ddl:
+        page.line(page.dim(_HEADER))
+    statements = [(each.commit_ts, _ddl_line(each), False) for each in ddl]
+    for _, line, is_large in heapq.merge(lines(), statements):
+        page.line(page.bold(f"* {line}") if is_large else f"  {line}")
+    if count > _LARGEST:
+        page.line("")
+        page.line("largest:")
+        for each in largest:
+            page.line(f"  {_line(each)}")
+    what = "net difference" if history.is_net else format_count(count, "transaction")
+    page.line(
+        f"total: {what}, {format_count(rows, 'row')}, {format_count(len(ddl), 'DDL statement')}, "
+        f"after {_time(history.start_ts)} up to {_time(history.end_ts)}"
+    )
+
+
+def print_transactions_json(
+    history: History, transactions: Transactions, ddl: Sequence[Ddl]
+) -> None:
+    """Print the same as one JSON document, with timestamps as strings."""
+    window = [(str(history.start_ts), str(history.end_ts), history.is_net)]
+    rows = (
+        (
+            None if history.is_net else str(each.start_ts),
+            str(each.commit_ts),
+            _time(each.commit_ts),
+            each.rows,
+            {
+                one.table: {
+                    "inserted": one.inserted,
+                    "updated": one.updated,
+                    "deleted": one.deleted,
+                }
+                for one in each.tables
+            },
+        )
+        for each in transactions
+    )
+    statements = [(str(each.commit_ts), each.database, each.statement) for each in ddl]
+    print_json_lists(
+        [
+            ("time_ranges", OutputRows(("start_ts", "end_ts", "net"), window)),
+            ("transactions", OutputRows(("start_ts", "commit_ts", "time", "rows", "tables"), rows)),
+            ("ddl", OutputRows(("commit_ts", "database", "statement"), statements)),
+        ]
+    )
+
+
+def describe_ddl(ddl: Ddl) -> str:
+    """Return a DDL statement and its time on one line."""
+    return f"DDL at {_time(ddl.commit_ts)}: {_statement(ddl)}"
+
+
+def _line(transaction: Transaction) -> str:
+    tables = []
+    for each in transaction.tables:
+        counts = {"inserted": each.inserted, "updated": each.updated, "deleted": each.deleted}
+        listed = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+        tables.append(f"{each.table}: {listed}")
+    id = transaction.start_ts or "(net difference)"
+    return f"{_time(transaction.commit_ts)}  {id:<18}  {transaction.rows:9,}  {'; '.join(tables)}"
+
+
+def _ddl_line(ddl: Ddl) -> str:
+    return f"{_time(ddl.commit_ts)}  {'DDL':18}  {'':9}  {_statement(ddl)}"
+
+
+def _statement(ddl: Ddl) -> str:
+    text = " ".join(ddl.statement.split())
+    text = text if len(text) <= _MAX_STATEMENT else f"{text[:_MAX_STATEMENT]}…"
+    return f"{ddl.database}: {text}" if ddl.database else text
+
+
+def _time(ts: int) -> str:
+    return format_ts(ts >> LOGICAL_BITS << LOGICAL_BITS)

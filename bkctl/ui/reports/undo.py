@@ -1,0 +1,104 @@
+"""Print the plan or the result of an undo: its SQL, its conflicts and its row counts."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import msgspec
+
+from bkctl.history.undo.steps import SESSION_SETTINGS, Conflict, Plan
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+from bkctl.ui.terminal.printable import printable
+
+_OUTCOMES = ("delete", "update", "insert", "already_reverted", "conflicts", "overwritten")
+_PLANNED = (
+    "to delete",
+    "to update",
+    "to insert",
+    "already reverted",
+    "in conflict",
+    "to overwrite",
+)
+_APPLIED = ("deleted", "updated", "inserted", "already reverted", "in conflict", "overwritten")
+_MAX_VALUE = 200
+
+
+def summary_lines(plan: Plan, *, is_applied: bool) -> Iterator[str]:
+    """Yield one line with the row counts of each table."""
+    for table, counts in plan.counts.items():
+        listed = [
+            f"{format_count(counts[outcome], 'row')} {label}"
+            for outcome, label in zip(_OUTCOMES, _APPLIED if is_applied else _PLANNED, strict=True)
+            if counts[outcome]
+        ]
+        yield f"{table}: {', '.join(listed) or 'nothing to revert'}"
+
+
+def print_script(plan: Plan, title: str) -> None:
+    """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them."""
+    sys.stdout.flush()
+
+    def write(line: str) -> None:
+        sys.stdout.buffer.write(f"{line}\n".encode())
+
+    def comment(text: str) -> None:
+        write(f"-- {printable(text)}")
+
+    comment(title)
+    for line in summary_lines(plan, is_applied=False):
+        comment(line)
+    for table, reason in plan.left_out.items():
+        comment(f"{table} is left out: {reason}")
+    for conflict in plan.conflicts():
+        for line in _conflict_lines(conflict):
+            comment(line)
+    for statement in SESSION_SETTINGS:
+        write(f"{statement};")
+    for step in plan.steps():
+        write(f"{step.statement};")
+
+
+def print_result(page: Page, plan: Plan) -> None:
+    """Print the conflicts and row counts of an undo that has been applied."""
+    for conflict in plan.conflicts():
+        for line in _conflict_lines(conflict):
+            page.line(line)
+    for line in summary_lines(plan, is_applied=True):
+        page.line(page.bold(line))
+
+
+def print_undo_json(plan: Plan) -> None:
+    """Print the row counts, the conflicts, and the statements that have not run."""
+    tables = [(name, *(counts[each] for each in _OUTCOMES)) for name, counts in plan.counts.items()]
+    conflicts = (
+        (each.table, each.row, each.reason, each.is_overwritten, msgspec.to_builtins(each.values))
+        for each in plan.conflicts()
+    )
+    statements = ((each.table, each.statement) for each in plan.steps())
+    print_json_lists(
+        [
+            ("tables", OutputRows(("table", *_OUTCOMES), tables)),
+            ("left_out", OutputRows(("table", "reason"), plan.left_out.items())),
+            (
+                "conflicts",
+                OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
+            ),
+            ("statements", OutputRows(("table", "sql"), statements)),
+        ]
+    )
+
+
+def _conflict_lines(conflict: Conflict) -> Iterator[str]:
+    kind = "overwritten conflict" if conflict.is_overwritten else "conflict"
+    yield f"{kind} in {conflict.table} where {conflict.row}: {conflict.reason}"
+    for each in conflict.values:
+        before, after, current = map(_value, (each.before, each.after, each.current))
+        yield f"  {each.column}: before {before}, after {after}, now {current}"
+
+
+def _value(literal: str | None) -> str:
+    if literal is None:
+        return "(no row)"
+    return literal if len(literal) <= _MAX_VALUE else f"{literal[:_MAX_VALUE]}…"
