@@ -1,0 +1,163 @@
+"""Declare the options that name a source of changes, and open that source."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import structs
+from typer.main import get_current_context
+
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import notify, option, parse_ts
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.region_map import region_map_loader
+from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.time_range import check_clock
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.backup.model.request import BackupRequest
+    from bkctl.cluster.regions import RecordSource
+    from bkctl.history.model import History
+    from bkctl.regions.region_map import RegionMap, Skipped
+
+
+class HistorySources(OptionGroup, frozen=True):
+    """Source of the changes
+
+    The options that select stores, a running cluster, or a repository with or without a log backup.
+    """
+
+    db: Dbs = None
+    pd: Annotated[
+        str | None,
+        option(
+            "--pd",
+            metavar="URL",
+            help=(
+                "PD address of a running cluster to read the changes from. With --db, it supplies "
+                "the current timestamp and resolves transaction locks. With --log, the cluster "
+                "supplies the changes after the log's checkpoint."
+            ),
+        ),
+    ] = None
+    gc_safe_point: Annotated[
+        int | None,
+        option(
+            "--gc-safe-point",
+            metavar="TS",
+            parser=parse_ts,
+            help=(
+                "The cluster's GC safe point, if neither PD nor mysql.tidb can supply it. Stores "
+                "and clusters cannot show changes from before that time."
+            ),
+        ),
+    ] = None
+    tls: TlsOptions = TlsOptions()
+    backups: Backups = Backups()
+    encryption: Encryption = Encryption()
+    access: SourceAccess = SourceAccess()
+
+
+@contextlib.contextmanager
+def open_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+    """Yield the history of (`start_ts`, `end_ts`] from the source that the options select.
+
+    An `end_ts` of None means the newest time that the source has.
+    """
+    if end_ts is not None and end_ts < start_ts:
+        raise UsageError(
+            f"the time range starts at {format_ts(start_ts)}, after its end at "
+            f"{format_ts(end_ts)}; specify an earlier start or a later end"
+        )
+    sources = _without_overridden(sources)
+    opened: contextlib.AbstractContextManager[History]
+    if sources.db:
+        from bkctl.history.sources.stores import store_history
+
+        opened = store_history(_store_request(sources, end_ts), start_ts, end_ts, notify)
+    elif sources.backups.storage is not None:
+        opened = _repository_history(sources, start_ts, end_ts)
+    elif sources.pd is not None:
+        opened = _cluster_history(sources, start_ts, end_ts)
+    else:
+        raise UsageError(
+            "no source of changes: specify --pd (a running cluster), --db (TiKV data directories) "
+            "or --storage (backups, with --log for a log backup)"
+        )
+    with opened as history:
+        yield history
+
+
+def _without_overridden(sources: HistorySources) -> HistorySources:
+    """Drop the configured sources that the command line overrides.
+
+    Raise UsageError if the command line itself names sources that exclude each other.
+    """
+    ctx = get_current_context(silent=True)
+    values = {"db": sources.db, "pd": sources.pd, "storage": sources.backups.storage}
+    typed = {
+        name for name, value in values.items() if value and not (ctx and value_origin(ctx, name))
+    }
+    if {"db", "storage"} <= typed:
+        raise UsageError("--db and --storage cannot be used together; specify only one source")
+    if "storage" in typed:
+        return structs.replace(sources, db=None, pd=sources.pd if "pd" in typed else None)
+    if typed:
+        backups = structs.replace(sources.backups, storage=None)
+        return structs.replace(sources, db=sources.db if "db" in typed else None, backups=backups)
+    return structs.replace(sources, db=None) if values["storage"] else sources
+
+
+def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest:
+    """Return the settings for opening the stores, which are read just as a backup reads them."""
+    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
+    from bkctl.backup.model.request import BackupRequest
+    from bkctl.backup.model.scope import Scope
+    from bkctl.storage.url import StorageSpec
+
+    store_id = sources.backups.store_id
+    first, *others = sources.access.openings(sources.db, store_id=store_id)
+    if end_ts is None:
+        check_clock(each.path for each in (first, *others))
+
+    def load_regions(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
+        # Count all records: stopping early would terminate the process that reads them.
+        has_regions = sum(1 for _ in source.region_records())
+        return region_map_loader("store" if has_regions else "none", store_id)(source)
+
+    return BackupRequest(
+        source=first,
+        others=tuple(others),
+        chooses=True,
+        allow_minority=sources.access.allow_minority,
+        load_regions=load_regions,
+        storage=StorageSpec("noop"),
+        scope=Scope(0),
+        store_id=store_id,
+        schemas=False,
+        gc_safe_point=sources.gc_safe_point,
+        cluster=None if sources.pd is None else OnlineCluster(sources.pd, sources.tls.make()),
+    )
+
+
+def _cluster_history(
+    sources: HistorySources, start_ts: int, end_ts: int | None
+) -> contextlib.AbstractContextManager[History]:
+    from bkctl.history.sources.cluster import cluster_history
+
+    assert sources.pd is not None
+    tls, point = sources.tls.make(), sources.gc_safe_point
+    return cluster_history(sources.pd, tls, start_ts, end_ts, notify, gc_safe_point=point)
+
+
+def _repository_history(
+    sources: HistorySources, start_ts: int, end_ts: int | None
+) -> contextlib.AbstractContextManager[History]:
+    raise UsageError("changes cannot be read from --storage; specify --db or --pd")

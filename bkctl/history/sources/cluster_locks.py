@@ -1,0 +1,48 @@
+"""Has a running cluster resolve the transaction locks that could hide committed versions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
+from bkctl.errors import KeyIsLockedError
+from bkctl.tikv.locks import LockResolver
+from bkctl.tikv.pd import PdClient
+from bkctl.tikv.tikv import StoreClient
+
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 2.0
+
+
+class ClusterLocks:
+    """The locks of a running cluster that block a read at `end_ts`.
+
+    `bypassed` has the start_ts of the transactions that are known to commit only later.
+    """
+
+    def __init__(self, pd: PdClient, end_ts: int, notify: Callable[[str], None]) -> None:
+        self._stores, self._end_ts, self._notify = StoreClient(pd), end_ts, notify
+        self.bypassed: set[int] = set()
+
+    def clear(self, start: bytes, end: bytes) -> None:
+        """Return once the leaders have all commits up to `end_ts` of the keys in `[start, end)`.
+
+        Raise KeyIsLockedError if a transaction neither ends in time nor can be pushed.
+        """
+        deadline, pause = time.monotonic() + DEFAULT_LOCK_WAIT_SECONDS, _FIRST_PAUSE
+        while True:
+            count = len(self.bypassed)
+            lock = LockResolver(self._stores, self.bypassed).resolve(start, end, self._end_ts)
+            if lock is None:
+                # The resolver can stop early when it finds a new transaction to bypass.
+                if len(self.bypassed) == count:
+                    return
+                continue
+            if time.monotonic() >= deadline:
+                raise KeyIsLockedError(
+                    f"{lock}; try again later, or specify an --end-ts below {lock.start_ts}"
+                )
+            if pause < _LONGEST_PAUSE <= pause * 2:
+                self._notify(f"waiting up to {DEFAULT_LOCK_WAIT_SECONDS} s, because {lock}")
+            self._stores.pd.wait(pause)
+            pause = min(pause * 2, _LONGEST_PAUSE)

@@ -1,0 +1,42 @@
+"""Joins the histories of two consecutive time ranges, such as a log backup's and a cluster's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from bkctl.history.model import History, KeyHistory
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+
+
+class JoinedHistory:
+    """The history `earlier`, followed by the history `later`, which starts where it ends."""
+
+    is_net = False
+
+    def __init__(self, earlier: History, later: History) -> None:
+        assert earlier.end_ts == later.start_ts
+        self._earlier, self._later = earlier, later
+        self.start_ts, self.end_ts = earlier.start_ts, later.end_ts
+
+    @property
+    def notes(self) -> Sequence[str]:
+        return [*self._earlier.notes, *self._later.notes]
+
+    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+        return self._earlier.schemas()
+
+    def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
+        later = self._later.changed(start, end)
+        new = next(later, None)
+        for old in self._earlier.changed(start, end):
+            while new is not None and new.key < old.key:
+                yield new
+                new = next(later, None)
+            if new is not None and new.key == old.key:
+                yield KeyHistory(old.key, old.before, [*old.versions, *new.versions])
+                new = next(later, None)
+            else:
+                yield old
+        if new is not None:
+            yield new
+            yield from later
