@@ -24,6 +24,7 @@ from bkctl.history.sources.write_records import Batch, Records, key_histories, v
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo
 from bkctl.tikv.pd import PdClient
@@ -97,6 +98,11 @@ class StoreHistory:
                 "the stores record no GC safe point, so it is unknown whether GC has removed "
                 "changes; specify it with --gc-safe-point or --pd"
             )
+        notes += (
+            f"{each.path} was restored from a backup, so it has no history from before that backup"
+            for each in snapshots.stores.sources
+            if (each.path / RECORD_NAME).exists()
+        )
         if plan.minority:
             notes.append(
                 "some Regions have no Raft quorum (a majority of voters), so acknowledged writes "
