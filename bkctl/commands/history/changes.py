@@ -87,7 +87,7 @@ To = Annotated[
 
 def changes(
     *,
-    key: RowKey = None,
+    row: RowKey = None,
     selection: Selection,
     row_format: RowFormat = None,
     to: To = None,
@@ -105,9 +105,9 @@ def changes(
         selection.check_source(is_net=history.is_net)
         selected = select_tables(physical_tables(history), wanted)
         raw_key = None
-        if key is not None:
-            raw_key, selected = _find_row(key, selected)
-        ddl = [] if selection.txn or key else list_ddl(history, selected, wanted)
+        if row is not None:
+            raw_key, selected = _find_row(row, selected)
+        ddl = [] if selection.txn or row else list_ddl(history, selected, wanted)
         batches = _read(history, selected, selection, raw_key)
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, as_json=output.json)
