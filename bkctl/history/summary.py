@@ -69,6 +69,16 @@ class Transactions:
                 tables.append(RowCounts(name, counts[INSERT], counts[UPDATE], counts[DELETE]))
             yield Transaction(commit_ts, start_ts, tables)
 
+    def median_rows(self) -> int:
+        """Return the number of rows that a typical transaction changed, or 0 if there is none."""
+        sizes = Counter(each.rows for each in self)
+        remaining = (sizes.total() + 1) // 2
+        for rows in sorted(sizes):
+            remaining -= sizes[rows]
+            if remaining <= 0:
+                return rows
+        return 0
+
     def largest(self, count: int) -> list[Transaction]:
         """Return the transactions that changed the most rows, the largest first."""
         return heapq.nlargest(count, self, key=lambda each: each.rows)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from bkctl.history.ddl import Ddl
     from bkctl.history.model import History
     from bkctl.history.schemas import PhysicalTable
+    from bkctl.storage.url import StorageSpec
 
 HELP = """\
 Prints one line per transaction and DDL statement that was committed after --start-ts and up to
@@ -101,6 +102,7 @@ def changes(
 
     start_ts, wanted = selection.checked_start(), table_filter(selection.tables)
     chosen_format = _check_format(row_format, to, as_json=output.json)
+    spec = None if to is None else _check_destination(to, sources)
     with open_history(sources, start_ts, selection.end_ts) as history:
         selection.check_source(is_net=history.is_net)
         selected = select_tables(physical_tables(history), wanted)
@@ -114,10 +116,10 @@ def changes(
         else:
             for each in ddl:
                 log.info("ddl", describe_ddl(each))
-            if to is None:
+            if spec is None:
                 _write_to_stdout(batches, chosen_format)
             else:
-                _write_files(history, batches, ddl, chosen_format, to, sources, output.json)
+                _write_files(history, batches, ddl, chosen_format, spec, sources, output.json)
         for note in history.notes:
             log.warning("note", note)
 
@@ -141,6 +143,23 @@ def _check_format(text: str | None, to: str | None, *, as_json: bool) -> Format 
         except ImportError:
             raise missing_library("writing changes as files or CSV", "pyarrow>=19") from None
     return chosen
+
+
+def _check_destination(to: str, sources: HistorySources) -> StorageSpec:
+    from bkctl.export.output import check_destination
+    from bkctl.history.output.files import check_empty
+    from bkctl.storage.url import open_storage
+
+    spec = parse_storage_option(to)
+    if sources.db:
+        stores = (each.path for each in sources.access.openings(sources.db))
+        check_destination.check_apart_from_stores(spec, stores)
+    elif sources.backups.storage is not None:
+        with sources.backups.open() as repository:
+            check_destination.check_apart_from_backups(spec, sources.backups.spec(), repository)
+    with open_storage(spec) as storage:
+        check_empty(spec, storage)
+    return spec
 
 
 def _find_row(text: str, tables: Sequence[PhysicalTable]) -> tuple[bytes, list[PhysicalTable]]:
@@ -213,23 +232,16 @@ def _write_files(
     batches: Iterable[ChangeBatch],
     ddl: Sequence[Ddl],
     row_format: Format,
-    to: str,
+    spec: StorageSpec,
     sources: HistorySources,
     as_json: bool,
 ) -> None:
-    from bkctl.export.output.check_destination import check_apart_from_stores
     from bkctl.history.output.files import ChangeFiles
     from bkctl.process.folders import PrivateFolder
     from bkctl.storage.url import open_storage
 
-    spec = parse_storage_option(to)
-    check_apart_from_stores(
-        spec, (each.path for each in sources.access.openings(sources.db)) if sources.db else ()
-    )
-    with (
-        open_storage(spec) as storage,
-        PrivateFolder("bkctl-changes-", sources.access.work_dir) as folder,
-    ):
+    work_dir = sources.access.work_dir
+    with open_storage(spec) as storage, PrivateFolder("bkctl-changes-", work_dir) as folder:
         files = ChangeFiles(storage, row_format.value, folder)
         files.write(batches)
         document = files.finish(history, ddl)

@@ -7,6 +7,7 @@ metadata                                           JSON; written last
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -24,9 +25,17 @@ from bkctl.history.ddl import Ddl
 from bkctl.history.model import History
 from bkctl.history.output.rows import flat_columns, flat_rows, json_lines
 from bkctl.storage.base import Storage
+from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.table_info import Column
 
 _FILE_BYTES = 256 << 20
+
+
+def check_empty(spec: StorageSpec, storage: Storage) -> None:
+    """Raise UsageError if the destination `spec`, which is open as `storage`, has files."""
+    is_new = spec.scheme == "local" and not os.path.lexists(spec.path)
+    if not is_new and next(storage.list(), None) is not None:
+        raise UsageError(f"--to {spec}: the destination is not empty; specify a new directory")
 
 
 def write_csv(batches: Iterable[ChangeBatch], stream: BinaryIO) -> None:
@@ -44,9 +53,6 @@ class ChangeFiles:
     """Writes changes to files in `folder`, and moves each finished file to `storage`."""
 
     def __init__(self, storage: Storage, file_format: str, folder: Path) -> None:
-        """Raise UsageError if the storage is not empty."""
-        if next(storage.list(), None) is not None:
-            raise UsageError(f"--to {storage.url}: it is not empty; specify a new directory")
         self._storage, self._format, self._folder = storage, file_format, folder
         self._open: dict[tuple[str, str], _OpenFile] = {}
         self._started = self.rows = 0

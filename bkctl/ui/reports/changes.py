@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from bkctl.history.summary import Transaction, Transactions
 
 _LARGEST = 5
-# A transaction stands out if it has at least this share of the rows of the largest one.
-_LARGE_SHARE = 10
-_LEAST_LARGE_ROWS = 100
+# A transaction is marked if it is this many times larger than the median, and at most this many
+# times smaller than the largest.
+_LARGE_FACTOR = 10
 _MAX_STATEMENT = 300
 _HEADER = f"  {'committed':24}  {'transaction':18}  {'rows':>9}  changes"
 
@@ -28,7 +28,8 @@ def print_transactions(
 ) -> None:
     """Print a line for each transaction and DDL statement in commit order, and then the largest."""
     largest = transactions.largest(_LARGEST)
-    large = max(_LEAST_LARGE_ROWS, largest[0].rows // _LARGE_SHARE) if largest else 0
+    most = largest[0].rows if largest else 0
+    large = max(transactions.median_rows() * _LARGE_FACTOR, most // _LARGE_FACTOR)
     count = rows = 0
 
     def lines() -> Iterator[tuple[int, str, bool]]:
