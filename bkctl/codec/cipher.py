@@ -155,39 +155,41 @@ def make_cipher(
         raise UsageError(
             f"{method} requires exactly one key; specify either --crypter.key or --crypter.key-file"
         )
-    where = "--crypter.key" if key_file is None else f"--crypter.key-file {key_file}"
-    text = key if key is not None else _read_key_file(key_file or Path(), warn)
+    return Cipher(method, read_key("--crypter.key", key, key_file, warn))
+
+
+def read_key(
+    option: str, key: str | None, key_file: Path | None, warn: Callable[[str], None]
+) -> bytes:
+    """Decode a hexadecimal key, which is the value of `option` or the content of `option`-file.
+
+    Raises UsageError if the key is invalid; its message never contains the key.
+    """
+    where = option if key_file is None else f"{option}-file {key_file}"
+    text = key if key is not None else _read_key_file(key_file or Path(), where, warn)
     try:
-        decoded = bytes.fromhex(text.strip())
+        return bytes.fromhex(text.strip())
     except ValueError:
         raise UsageError(
             f"{where}: the encryption key is not hexadecimal; write it with two digits (0-9, "
             "a-f) per byte"
         ) from None
-    return Cipher(method, decoded)
 
 
-def _read_key_file(path: Path, warn: Callable[[str], None]) -> str:
+def _read_key_file(path: Path, where: str, warn: Callable[[str], None]) -> str:
     try:
         content = read_small(path, _MAX_KEY_FILE)
         mode = path.stat().st_mode
     except UnfitFileError as e:
-        raise UsageError(
-            f"--crypter.key-file {path}: this is not a usable key file ({e.strerror})"
-        ) from None
+        raise UsageError(f"{where}: this is not a usable key file ({e.strerror})") from None
     except OSError as e:
-        raise UsageError(f"--crypter.key-file {path}: cannot be read ({e.strerror})") from None
+        raise UsageError(f"{where}: cannot be read ({e.strerror})") from None
     try:
         text = decode_text(content)
     except UnicodeDecodeError:
         text = ""
     if not text:
-        raise UsageError(
-            f"--crypter.key-file {path}: the file does not contain a key in hexadecimal"
-        )
+        raise UsageError(f"{where}: the file does not contain a key in hexadecimal")
     if mode & (stat.S_IROTH | stat.S_IWOTH):
-        warn(
-            f"--crypter.key-file {path}: other users may read or change the file; restrict it "
-            "with chmod o="
-        )
+        warn(f"{where}: other users may read or change the file; restrict it with chmod o=")
     return text

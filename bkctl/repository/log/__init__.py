@@ -1,0 +1,1 @@
+"""Read the committed changes and the schemas in a br log backup."""

@@ -1,0 +1,122 @@
+"""Select the parts of a br log backup by key range and time.
+
+A log can have millions of parts, so they are indexed in a temporary SQLite database, which moves to
+an unnamed file when it outgrows its cache. Each `.meta` file is parsed at most once, and not at all
+if its name shows that it is of another time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sqlite3
+import weakref
+from collections.abc import Iterator
+from functools import partial
+
+from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
+from bkctl.errors import StorageError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.log.metadata import Part, read_parts
+from bkctl.storage.base import map_concurrently
+
+_TIMES_IN_NAME = re.compile(
+    r"/[0-9a-f]{32}-d[0-9a-f]{16}l([0-9a-f]{16})u([0-9a-f]{16})(?:p[0-9a-f]{16})?\.meta$",
+    re.IGNORECASE,
+)
+_FILES_AT_A_TIME = 8
+# The bytes of an encoded key that hold `t` and the table ID.
+_TABLE_PREFIX = 10
+_SCHEMA = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA cache_size = -8192;
+    CREATE TABLE parts (prefix, is_write, min_ts, max_ts, first, last, path, file_size, info);
+    CREATE INDEX by_table ON parts (prefix, is_write, max_ts);
+"""
+_SELECT = """
+    SELECT path, file_size, info FROM parts
+    WHERE (prefix = x'' OR prefix BETWEEN :first_prefix AND :last_prefix) AND is_write = :is_write
+        AND max_ts >= :min_ts AND min_ts <= :max_ts AND last >= :start AND first < :end
+    ORDER BY rowid
+"""
+
+
+class PartIndex:
+    """The parts that add versions, among those that the `.meta` files `names` list."""
+
+    def __init__(self, backup_dir: BackupDir, names: list[str]) -> None:
+        self._backup_dir = backup_dir
+        self._unread = {name: _times_of(name) for name in names}
+        self._read_times = (1, 0)
+        self._db = sqlite3.connect("", check_same_thread=False)
+        weakref.finalize(self, self._db.close)
+        with _index_errors():
+            self._db.executescript(_SCHEMA)
+
+    def select(
+        self, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
+    ) -> Iterator[Part]:
+        """Yield the parts of one column family that may have keys in a range of keys and times.
+
+        `start` and `end` are encoded keys, and `end` is exclusive. Both times are inclusive.
+        """
+        with _index_errors():
+            self._read(min_ts, max_ts)
+            bounds = {
+                "first_prefix": start[:_TABLE_PREFIX],
+                "last_prefix": end[:_TABLE_PREFIX],
+                "is_write": is_write,
+                "min_ts": _sortable(min_ts),
+                "max_ts": _sortable(max_ts),
+                "start": start,
+                "end": end,
+            }
+            for path, file_size, info in self._db.execute(_SELECT, bounds):
+                yield Part(path, int(file_size), DataFileInfo.FromString(info))
+
+    def _read(self, min_ts: int, max_ts: int) -> None:
+        if self._read_times[0] <= min_ts and max_ts <= self._read_times[1]:
+            return
+        names = [
+            name for name, (low, high) in self._unread.items() if low <= max_ts and high >= min_ts
+        ]
+        for first in range(0, len(names), _FILES_AT_A_TIME):
+            batch = names[first : first + _FILES_AT_A_TIME]
+            listed = map_concurrently(partial(read_parts, self._backup_dir), batch)
+            rows = (_row(part) for parts in listed for part in parts if part.adds_versions)
+            with self._db:
+                self._db.executemany("INSERT INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+            for name in batch:
+                del self._unread[name]
+        self._read_times = (min_ts, max_ts)
+
+
+def _times_of(name: str) -> tuple[int, int]:
+    match = _TIMES_IN_NAME.search(name)
+    return (0, MAX_TS) if match is None else (int(match[1], 16), int(match[2], 16))
+
+
+def _row(part: Part) -> tuple[object, ...]:
+    info = part.info
+    first, last = info.start_key, info.end_key or b"\xff" * 32
+    prefix = first[:_TABLE_PREFIX] if first[:_TABLE_PREFIX] == last[:_TABLE_PREFIX] else b""
+    times = _sortable(info.min_ts), _sortable(info.max_ts)
+    stored = part.path, str(part.file_size), info.SerializeToString()
+    return prefix, part.is_write, *times, first, last, *stored
+
+
+def _sortable(ts: int) -> bytes:
+    """Encode a timestamp for SQLite, whose integers have only 63 bits."""
+    return ts.to_bytes(8, "big")
+
+
+@contextlib.contextmanager
+def _index_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as e:
+        raise StorageError(
+            f"cannot index the log backup's metadata in a temporary file: {e}. Set TMPDIR to a "
+            "writable directory with free space"
+        ) from None

@@ -1,0 +1,131 @@
+"""Sort more byte strings than fit in memory.
+
+Sorted runs go to an unnamed temporary file in blocks. They hold users' rows, so they are encrypted
+with a key that exists only in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from pathlib import Path
+from typing import IO
+
+from msgspec import msgpack
+
+from bkctl.codec.cipher import new_iv, random_cipher
+from bkctl.process.folders import temp_file_errors
+
+RUN_BYTES = 40 << 20
+MAX_RUNS = 128
+_BLOCK_BYTES = 64 << 10
+# The memory that Python needs for a string in a list, besides its content.
+_OVERHEAD = 56
+
+_Batches = Iterator[list[bytes]]
+_Run = tuple[int, int]
+
+
+def sort_batches(batches: Iterable[list[bytes]], work_dir: Path | None) -> _Batches:
+    """Yield the strings of `batches` in ascending order, in batches, after reading all of them.
+
+    Raise StorageError if the temporary file in `work_dir` cannot be written.
+    """
+    with contextlib.closing(_RunFile(work_dir)) as file:
+        runs: list[_Run] = []
+        held: list[bytes] = []
+        size = 0
+        for batch in batches:
+            held += batch
+            size += sum(map(len, batch)) + _OVERHEAD * len(batch)
+            if size >= RUN_BYTES:
+                held.sort()
+                runs.append(file.write([held]))
+                held, size = [], 0
+        held.sort()
+        if not runs:
+            yield held
+            return
+        runs.append(file.write([held]))
+        del held
+        while len(runs) > MAX_RUNS:
+            merged = file.write(_merge([file.read(run) for run in runs[:MAX_RUNS]]))
+            runs = [*runs[MAX_RUNS:], merged]
+        yield from _merge([file.read(run) for run in runs])
+
+
+def _merge(runs: list[_Batches]) -> _Batches:
+    """Merge sorted runs, each of which is an iterator of blocks that are not empty."""
+    heads = [(block, run) for run in runs if (block := next(run, None))]
+    while heads:
+        bound = min(block[-1] for block, _ in heads)
+        merged: list[bytes] = []
+        for block, run in heads:
+            count = bisect_right(block, bound)
+            merged += block[:count]
+            del block[:count]
+            if not block:
+                block.extend(next(run, ()))
+        heads = [head for head in heads if head[0]]
+        merged.sort()
+        yield merged
+
+
+class _RunFile:
+    """A temporary file of runs, which is created by the first write."""
+
+    def __init__(self, work_dir: Path | None) -> None:
+        self._folder = Path(work_dir or tempfile.gettempdir())
+        self._file: IO[bytes] | None = None
+        self._cipher, self._iv = random_cipher(), new_iv()
+        self._size = 0
+
+    def write(self, batches: Iterable[list[bytes]]) -> _Run:
+        """Append the sorted strings of `batches`, and return their start and end in the file."""
+        start = self._size
+        context = self._cipher.at(self._iv, start)
+        with temp_file_errors(self._folder):
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - see close
+            for batch in batches:
+                for block in _blocks(batch):
+                    data = msgpack.encode(block)
+                    self._size += self._file.write(
+                        context.update(len(data).to_bytes(8, "big") + data)
+                    )
+            self._file.flush()
+        return start, self._size
+
+    def read(self, run: _Run) -> _Batches:
+        """Yield the blocks of a run."""
+        at, end = run
+        context = self._cipher.at(self._iv, at)
+        while self._file is not None and at < end:
+            with temp_file_errors(self._folder):
+                size = int.from_bytes(context.update(os.pread(self._file.fileno(), 8, at)), "big")
+                block = msgpack.decode(context.update(os.pread(self._file.fileno(), size, at + 8)))
+            at += 8 + size
+            yield block
+
+    def close(self) -> None:
+        """Remove the file."""
+        if self._file is not None:
+            # After a failed write, closing tries to write the same bytes again.
+            with contextlib.suppress(OSError):
+                self._file.close()
+
+
+def _blocks(strings: list[bytes]) -> _Batches:
+    step = 4096
+    for first in range(0, len(strings), step):
+        some = strings[first : first + step]
+        ends = [0, *accumulate(map(len, some))]
+        at = 0
+        while at < len(some):
+            end = bisect_left(ends, ends[at] + _BLOCK_BYTES)
+            yield some[at:end]
+            at = end

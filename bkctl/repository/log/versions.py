@@ -1,0 +1,109 @@
+"""Turn the unordered records of a br log backup into committed versions with their values.
+
+Each record becomes one string, so that a single sort orders both column families by key and time:
+
+    write CF      memcomparable(raw key) | commit ts (8, BE) | write record | key length (4, BE)
+    default CF    memcomparable(raw key) | start ts (8, BE)  | 00 | value   | key length (4, BE)
+
+A transaction starts before it commits, so a long value comes before its write record.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+
+from msgspec import Struct
+
+from bkctl.codec.memcomparable import decode
+from bkctl.codec.tso import format_ts
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
+from bkctl.mvcc.format.write import LOCK, PUT, parse_write
+from bkctl.repository.log.part_reader import Records
+
+_INVERT = bytes(range(255, -1, -1))
+_LENGTH = struct.Struct(">I")
+_TS = struct.Struct(">Q")
+
+
+class LogVersion(Struct, frozen=True, gc=False):
+    """What one committed transaction did to a raw user key.
+
+    `kind` is PUT, DELETE or LOCK of `bkctl.mvcc.format.write`. Only a PUT has a `value`.
+    """
+
+    key: bytes
+    commit_ts: int
+    start_ts: int
+    kind: int
+    value: bytes | None
+
+    @property
+    def is_lock(self) -> bool:
+        """Whether the transaction only locked the key, and left its value as it was."""
+        return self.kind == LOCK
+
+
+def sortable(
+    records: Records, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
+) -> list[bytes]:
+    """Convert the records with encoded keys in `[start, end)` and times in `[min_ts, max_ts]`.
+
+    Rollbacks are dropped. So are empty values, which TiKV can log when it repeats a record.
+    """
+    newest, oldest, length, join = encode_ts(max_ts), encode_ts(min_ts), _LENGTH.pack, b"".join
+    mark, dropped = (b"", b"R") if is_write else (b"\0", b"")
+    return [
+        join((key[:-TS_SIZE], ts.translate(_INVERT), mark, value, length(len(key) - TS_SIZE)))
+        for key, value in records
+        if newest <= (ts := key[-TS_SIZE:]) <= oldest
+        and start <= key < end
+        and value
+        and value[:1] != dropped
+    ]
+
+
+def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
+    """Yield the versions in the sorted results of `sortable`, without duplicates.
+
+    Raise CorruptionError if a record is invalid or a value is missing.
+    """
+    length_of, ts_at = _LENGTH.unpack, _TS.unpack_from
+    encoded_key, raw_key, last_ts = b"", b"", -1
+    long_values: dict[int, bytes] = {}
+    # The bytes before the short value's length in the last such record, and its start timestamp.
+    head, head_size, head_ts = b"?", 1, 0
+    for batch in batches:
+        for entry in batch:
+            key_size = length_of(entry[-4:])[0]
+            if (key := entry[:key_size]) != encoded_key:
+                encoded_key, raw_key, last_ts = key, decode(key), -1
+                if long_values:
+                    long_values = {}
+            ts, at = ts_at(entry, key_size)[0], key_size + TS_SIZE
+            if not entry[at]:
+                long_values[ts] = entry[at + 1 : -4]
+                continue
+            if ts == last_ts:
+                continue
+            last_ts = ts
+            # The rows of a large transaction share the head, which is slow to parse.
+            if entry.startswith(head, at):
+                value_at = at + head_size + 1
+                if (end := value_at + entry[value_at - 1]) <= len(entry) - 4:
+                    yield LogVersion(raw_key, ts, head_ts, PUT, entry[value_at:end])
+                    continue
+            record = parse_write(entry[at:-4])
+            value = None
+            if record.write_type == PUT:
+                value = record.short_value
+                if value is not None:
+                    head_size, head_ts = record.short_value_at - 1, record.start_ts
+                    head = entry[at : at + head_size]
+                elif (value := long_values.pop(record.start_ts, None)) is None:
+                    raise CorruptionError(
+                        f"the value of key {raw_key.hex().upper()}, committed at {ts} "
+                        f"({format_ts(ts)}), is missing"
+                    )
+            yield LogVersion(raw_key, ts, record.start_ts, record.write_type, value)
