@@ -65,9 +65,13 @@ class LogBackup:
                     f"to {_time(ts)}; it covers {_time(first)} to {_time(last)}"
                 )
 
+    def is_of_cluster(self, cluster_id: int) -> bool:
+        """Return whether the log may be of this cluster; an ID of 0 is unknown."""
+        return not cluster_id or self.cluster_id in (0, cluster_id)
+
     def check_cluster(self, cluster_id: int, backup: str) -> None:
         """Raise UsageError if the backup named `backup` is of another cluster than the log."""
-        if cluster_id and self.cluster_id and cluster_id != self.cluster_id:
+        if not self.is_of_cluster(cluster_id):
             raise UsageError(
                 f"{self.where}: the log backup is of cluster {self.cluster_id}, but backup "
                 f"{backup} is of cluster {cluster_id}; specify a backup and a log of one cluster"

@@ -1,7 +1,7 @@
 """Determine TiDB's schemas and DDL jobs at a time that a br log backup covers.
 
-The schemas are those of a base backup chain, overlaid with the log's meta keys. br's backups have no
-meta keys, so these are rebuilt from the schemas in backupmeta.
+The schemas are those of a base backup chain, overlaid with the log's meta keys. br's backups have
+no meta keys, so these are rebuilt from the schemas in backupmeta.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from bkctl.errors import UsageError
 from bkctl.repository.log.backup import LogBackup
+from bkctl.repository.log.base import replay_start
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
 from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
@@ -24,6 +25,8 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo, Records, SchemaReader, T
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range
 
 _POLICIES = hash_range(b"Policies")
+# ADD PARTITION, TRUNCATE PARTITION and REORGANIZE PARTITION.
+_CREATE_PARTITIONS = frozenset({19, 23, 64})
 
 
 class FinishedJob(Struct, frozen=True):
@@ -89,7 +92,7 @@ def schema_reader_at(
     changes = {
         version.key: version.value
         for keys in ((SCHEMAS, SCHEMAS_END), _POLICIES)
-        for version in log.versions(chain.end_ts, ts, *keys, work_dir)
+        for version in log.versions(replay_start(chain, log), ts, *keys, work_dir)
         if not version.is_lock
     }
     return SchemaReader(_overlaid(base_records(chain), changes))
@@ -101,6 +104,26 @@ def schemas_at(
     """Return TiDB's databases and tables as of `ts`, including those that are not public."""
     reader = schema_reader_at(chain, log, ts, work_dir)
     return list(reader.databases), list(reader.all_tables())
+
+
+def ids_created_after(chain: ChainReader, log: LogBackup, work_dir: Path | None = None) -> set[int]:
+    """Return the table and partition IDs that the log shows to be newer than a backup chain.
+
+    The log has all rows of these, so the chain need not cover them.
+    """
+    tables = SchemaReader(base_records(chain)).all_tables()
+    known = {id for table in tables for id in table.physical_ids}
+    created: set[int] = set()
+    for finished in finished_jobs(log, chain.end_ts, log.range.end_ts, work_dir):
+        job = finished.job
+        if not job.has_succeeded:
+            continue
+        creates = job.creates_tables or (job.type in _CREATE_PARTITIONS and job.table_id in known)
+        # A job that was already running may have copied rows before the chain's end.
+        if creates and not (job.backfills_rows and job.start_ts <= chain.end_ts):
+            created |= job.resulting_ids - known
+        known |= {job.table_id, *job.resulting_ids} if not creates else job.resulting_ids
+    return created
 
 
 def _overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:

@@ -125,6 +125,13 @@ class ChainReader:
         for _, version in versions_of_chain(layers, keys.start_key, keys.end_key):
             yield version.key
 
+    def versions_after(self, number: int, keys: KeyRange) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the keys of `keys_after` with their final values; None stands for a delete."""
+        with self._reporting_corruption():
+            layers = self._usable_layers()[number + 1 :]
+            for _, version in versions_of_chain(layers, keys.start_key, keys.end_key):
+                yield version.key, version.value
+
     @property
     def all_warnings(self) -> list[str]:
         """All warnings about backups that were skipped when this backup chain was chosen."""

@@ -1,0 +1,214 @@
+"""Reads the net difference between two backups as a history with one version per key.
+
+As in the other sources, dropping or truncating a table changes its definition, but deletes no rows.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import UsageError
+from bkctl.history.model import History, KeyHistory, Version
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.log.base import recovery_point
+from bkctl.repository.log.schemas import base_records, has_meta_keys
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.meta_reader import (
+    DatabaseInfo,
+    Document,
+    SchemaReader,
+    TableInfo,
+    to_json,
+)
+from bkctl.tidb.tablecodec import META, META_END, hash_range
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+_META_KEYS = KeySet((KeyRange(META, META_END),))
+# br stores the values of a table's counters in these fields of its definition.
+_COUNTERS = frozenset({"auto_inc_id", "auto_inc_id_extra", "auto_rand_id"})
+
+_Pairs = Iterator[tuple[bytes, bytes]]
+_Differences = Iterator[tuple[bytes, bytes | None, bytes | None]]
+
+
+@contextlib.contextmanager
+def backup_history(
+    storage: Storage,
+    start_ts: int,
+    end_ts: int | None,
+    *,
+    cipher: Cipher | None = None,
+    store_id: int | None = None,
+) -> Iterator[History]:
+    """Yield the difference between the newest backups at or before `start_ts` and `end_ts`.
+
+    An `end_ts` of None means the newest backup. The history has the backups' own times. Raise
+    UsageError unless there are two such backups of one cluster.
+    """
+    old, new = (
+        open_chain(storage, at=ts, store_id=store_id, cipher=cipher) for ts in (start_ts, end_ts)
+    )
+    _check_comparable(storage.url, old, new)
+    with contextlib.closing(ChainValues(storage, old)) as old_values:
+        yield _NetHistory(_Side(old), _Side(new), old_values)
+
+
+def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
+    metas = old.newest[1], new.newest[1]
+    if any(meta.is_raw_kv for meta in metas):
+        raise UsageError(f"{url}: cannot list the changes of RawKV backups, which have no rows")
+    if new.end_ts <= old.end_ts:
+        raise UsageError(
+            f"{url}: no backup ends within the time range, so there is nothing to compare with "
+            f"{_describe(old)}; specify a wider time range, or a log backup with --log"
+        )
+    if len({meta.cluster_id for meta in metas} - {0}) > 1:
+        raise UsageError(
+            f"{url}: cannot compare {_describe(old)} with {_describe(new)}: they are backups of "
+            "different clusters"
+        )
+
+
+def _describe(chain: ChainReader) -> str:
+    return f"backup {chain.backups[-1]} ({format_ts(chain.end_ts)})"
+
+
+class _Side:
+    """One of the two backup chains, with its schemas."""
+
+    def __init__(self, chain: ChainReader) -> None:
+        self.chain = chain
+        self.has_meta_keys = has_meta_keys(chain)
+        reader = SchemaReader(base_records(chain))
+        self.databases, self.tables = reader.databases, list(reader.all_tables())
+        self.by_id = {id: table for table in self.tables for id in table.physical_ids}
+
+    def definitions(self) -> dict[bytes, Document]:
+        """Map the meta key of each database and table to its definition, without counters."""
+        found = {
+            hash_range(b"DBs", b"DB:%d" % each.id)[0]: each.document for each in self.databases
+        }
+        for table in self.tables:
+            key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
+            found[key] = {name: v for name, v in table.document.items() if name not in _COUNTERS}
+        return found
+
+
+class _NetHistory:
+    is_net = True
+
+    def __init__(self, old: _Side, new: _Side, old_values: ChainValues) -> None:
+        self._old, self._new, self._old_values = old, new, old_values
+        self.start_ts, self.end_ts = old.chain.end_ts, new.chain.end_ts
+        self._dropped = keys_of_ids(old.by_id.keys() - new.by_id.keys())
+        # br backs up only selected tables. One that no DDL has touched since is not new.
+        self._created = keys_of_ids(
+            id
+            for id, table in new.by_id.items()
+            if id not in old.by_id and (old.has_meta_keys or self._was_altered(table))
+        )
+
+    def _was_altered(self, table: TableInfo) -> bool:
+        ts = table.document.get("update_timestamp")
+        return isinstance(ts, int) and ts > self.start_ts
+
+    @cached_property
+    def notes(self) -> Sequence[str]:
+        old, new = self._old, self._new
+        notes = [
+            f"this is the net difference between {_describe(old.chain)} and "
+            f"{_describe(new.chain)}; backups do not record transactions or intermediate values"
+        ]
+        for chain in (old.chain, new.chain):
+            notes += chain.all_warnings
+            if recovery_point(chain) < chain.end_ts:
+                notes.append(f"{_describe(chain)} may lack some writes from before its end")
+        if (self._created and not old.has_meta_keys) or (self._dropped and not new.has_meta_keys):
+            notes.append(
+                "a table that is in only one of the backups counts as created or dropped, but br "
+                "may just not have been asked to back it up"
+            )
+        return list(dict.fromkeys(notes))
+
+    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+        return self._old.databases, self._old.tables
+
+    def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
+        wanted = KeySet.of([KeyRange(start, end)]) - self._dropped
+        is_rebuilt = any(side.databases and not side.has_meta_keys for side in self._sides)
+        rebuilt = wanted & _META_KEYS if is_rebuilt else KeySet.of([])
+        stored = wanted - rebuilt
+        self._check_covered(self._old, stored - self._created)
+        self._check_covered(self._new, stored)
+        for keys in sorted((*stored.ranges, *rebuilt.ranges), key=lambda keys: keys.start_key):
+            found = self._definitions(keys) if rebuilt.has(keys) else self._differences(keys)
+            for key, before, after in found:
+                if before != after:
+                    yield KeyHistory(key, before, [Version(self.end_ts, 0, after)])
+
+    @property
+    def _sides(self) -> tuple[_Side, _Side]:
+        return self._old, self._new
+
+    def _check_covered(self, side: _Side, keys: KeySet) -> None:
+        missing = keys - side.chain.coverage.complete_keys
+        if not missing:
+            return
+        tables = (each for one in self._sides for each in one.tables)
+        names = (each.full_name for each in tables if missing & keys_of_ids(each.physical_ids))
+        name = next(names, None)
+        what = f"the keys {missing}" if name is None else f"all rows of the table {name}"
+        raise UsageError(
+            f"{side.chain.newest[0].where} does not have {what}, so the difference is unknown; "
+            "select other tables with --filter"
+        )
+
+    def _definitions(self, keys: KeyRange) -> _Differences:
+        old, new = self._old.definitions(), self._new.definitions()
+        wanted = KeySet((keys,))
+        for key in sorted(old.keys() | new.keys()):
+            if key in wanted and old.get(key) != new.get(key):
+                before, after = (to_json(side[key]) if key in side else None for side in (old, new))
+                yield key, before, after
+
+    def _differences(self, keys: KeyRange) -> _Differences:
+        old, new = self._old.chain, self._new.chain
+        shared = len(old.backups)
+        is_continued = new.backups[:shared] == old.backups and all(
+            one.within(keys) == other.within(keys)
+            for one, other in zip(old.coverage.usable, new.coverage.usable[:shared], strict=True)
+        )
+        if not is_continued:
+            bounds = keys.start_key, keys.end_key
+            yield from _aligned(old.pairs(*bounds), new.pairs(*bounds))
+            return
+        # Only the keys in the later incremental backups can differ.
+        before = self._old_values.cursor(keys.end_key)
+        for key, after in new.versions_after(shared - 1, keys):
+            yield key, before.get(key), after
+
+
+def _aligned(old: _Pairs, new: _Pairs) -> _Differences:
+    """Yield each key of two sorted streams with its value in both."""
+    waiting = next(old, None)
+    for key, value in new:
+        while waiting is not None and waiting[0] < key:
+            yield waiting[0], waiting[1], None
+            waiting = next(old, None)
+        if waiting is not None and waiting[0] == key:
+            yield key, waiting[1], value
+            waiting = next(old, None)
+        else:
+            yield key, None, value
+    while waiting is not None:
+        yield waiting[0], waiting[1], None
+        waiting = next(old, None)

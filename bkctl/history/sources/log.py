@@ -1,0 +1,151 @@
+"""Reads a history from a br log backup and the backup chain that the log continues.
+
+    base chain ends        start_ts               end_ts
+    |----------------------|======================|
+      log: before images     log: the versions
+
+A log has no old values. A key's before image is its last version in the log up to `start_ts`, or
+else its value in the base chain.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import UsageError
+from bkctl.history.model import History, KeyHistory, Version
+from bkctl.mvcc.format.write import LOCK
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.log.backup import LogBackup
+from bkctl.repository.log.base import open_base, recovery_point, replay_start
+from bkctl.repository.log.schemas import ids_created_after, schemas_at
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+from bkctl.tidb.tablecodec import META, TablePart, table_of
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+@contextlib.contextmanager
+def log_history(
+    storage: Storage,
+    log: LogBackup,
+    start_ts: int,
+    end_ts: int | None,
+    *,
+    cipher: Cipher | None = None,
+    store_id: int | None = None,
+    work_dir: Path | None = None,
+) -> Iterator[History]:
+    """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
+
+    An `end_ts` of None means the log's checkpoint. Raise UsageError if the log does not cover the
+    time range, or does not reach back to a backup.
+    """
+    end_ts = log.range.end_ts if end_ts is None else end_ts
+    log.check_covers(start_ts, end_ts)
+    chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
+    with contextlib.closing(ChainValues(storage, chain)) as values:
+        yield _LogHistory(chain, values, log, start_ts, end_ts, work_dir)
+
+
+class _LogHistory:
+    is_net = False
+
+    def __init__(
+        self,
+        chain: ChainReader,
+        values: ChainValues,
+        log: LogBackup,
+        start_ts: int,
+        end_ts: int,
+        work_dir: Path | None,
+    ) -> None:
+        self._chain, self._values, self._log, self._work_dir = chain, values, log, work_dir
+        self.start_ts, self.end_ts = start_ts, end_ts
+        self._replay_start = replay_start(chain, log)
+
+    @cached_property
+    def notes(self) -> Sequence[str]:
+        notes = self._chain.all_warnings
+        if recovery_point(self._chain) < self._replay_start:
+            notes.append(
+                f"backup {self._chain.backups[-1]} may lack writes from before the log's start at "
+                f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
+            )
+        if self._has_imports():
+            notes.append(
+                "IMPORT INTO ran during the log backup. A log does not have imported rows: they "
+                "are not listed, and a later update of such a row is shown as an insert"
+            )
+        return notes
+
+    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+        return self._schemas
+
+    def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
+        start_ts = self.start_ts
+        if not self._log.has_keys(start_ts, self.end_ts, start, end):
+            return
+        uncovered = KeySet.of([KeyRange(start, end)]) - self._chain.coverage.complete_keys
+        cursor = self._values.cursor(end)
+
+        def base_value(key: bytes) -> bytes | None:
+            if uncovered.ranges and key in uncovered:
+                self._check_needs_no_base(key)
+                return None
+            return cursor.get(key)
+
+        key, before, is_known = b"", None, False
+        versions: list[Version] = []
+        for each in self._log.versions(self._replay_start, self.end_ts, start, end, self._work_dir):
+            if each.key != key:
+                if versions:
+                    yield KeyHistory(key, before if is_known else base_value(key), versions)
+                    versions = []
+                key, is_known = each.key, False
+            if each.commit_ts > start_ts:
+                is_lock = each.kind == LOCK
+                versions.append(Version(each.commit_ts, each.start_ts, each.value, is_lock))
+            elif each.kind != LOCK:
+                before, is_known = each.value, True
+        if versions:
+            yield KeyHistory(key, before if is_known else base_value(key), versions)
+
+    @cached_property
+    def _schemas(self) -> tuple[list[DatabaseInfo], list[TableInfo]]:
+        return schemas_at(self._chain, self._log, self.start_ts, self._work_dir)
+
+    @cached_property
+    def _new_keys(self) -> KeySet:
+        return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir))
+
+    def _check_needs_no_base(self, key: bytes) -> None:
+        """Raise UsageError if a key that the base does not cover may have had a value then."""
+        if key in self._new_keys or (key.startswith(META) and self._schemas[0]):
+            return
+        table_id = table_of(key)
+        names = (each.full_name for each in self._schemas[1] if table_id in each.physical_ids)
+        name = next(names, f"with the ID {table_id}")
+        what = f"key {key.hex().upper()}" if table_id is None else f"all rows of the table {name}"
+        raise UsageError(
+            f"{self._chain.newest[0].where} does not have {what}, so the old values of the "
+            "changed rows are unknown; specify a repository with a backup of them, or select "
+            "other tables with --filter"
+        )
+
+    def _has_imports(self) -> bool:
+        jobs = (each for each in self._schemas[1] if each.full_name == "mysql.tidb_import_jobs")
+        return any(
+            self._log.has_keys(self._replay_start, self.end_ts, rows.prefix, rows.end)
+            for rows in (TablePart(table.id) for table in jobs)
+        )

@@ -1,0 +1,121 @@
+"""Look up the values of many keys in a backup chain, in ascending key order.
+
+The cursor reads on while the next key is near, and seeks if it is far. The cost is therefore close
+to that of a scan for dense keys, and to that of point lookups for sparse keys.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
+from bkctl.mvcc.format.write import PUT, parse_write
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.storage.base import NotFoundError, Storage
+
+_BATCHES_BEFORE_SEEK = 2
+
+
+class ChainValues:
+    """Creates cursors that share the open files of a backup chain. The caller must call `close`."""
+
+    def __init__(self, storage: Storage, chain: ChainReader) -> None:
+        self._chain = chain
+        self._writes = ChainRecords(storage, chain.backups, "write", chain.cipher)
+        self._values = ChainRecords(storage, chain.backups, "default", chain.cipher)
+
+    def cursor(self, end: bytes) -> ValueCursor:
+        """Return a cursor for raw user keys below `end`, which is unbounded if it is empty."""
+        upper = DATA_PREFIX + encode(end) if end else DATA_END
+        return ValueCursor(self._chain, _Seeker(self._writes, upper), _Seeker(self._values, upper))
+
+    def close(self) -> None:
+        """Close the chain's files."""
+        self._writes.close()
+        self._values.close()
+
+
+class ValueCursor:
+    """Returns the values that keys have at the end of a backup chain."""
+
+    def __init__(self, chain: ChainReader, writes: _Seeker, values: _Seeker) -> None:
+        self._chain, self._writes, self._values = chain, writes, values
+        # The bytes before the short value's length in the last such write record.
+        self._head = b"?"
+
+    def get(self, raw_key: bytes) -> bytes | None:
+        """Return a key's value, or None if the chain has none. Keys must be passed in order.
+
+        Raise DamagedBackupError for a corrupt backup, UsageError for a missing or wrong encryption
+        key, or StorageError.
+        """
+        data_key = DATA_PREFIX + encode(raw_key)
+        try:
+            stored = self._writes.find(data_key, data_key)
+            if stored is None:
+                return None
+            # Rows that were written together share the head, which is slow to parse.
+            at = len(self._head) + 1
+            if stored.startswith(self._head) and 0 <= len(stored) - at == stored[at - 1]:
+                return stored[at:]
+            return self._value(data_key, stored)
+        except NotFoundError as e:
+            raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
+        except CorruptionError as e:
+            for each in self._chain.chain.backups:
+                folder = each.backup_dir
+                check_key(folder.where, folder.open_file, each.meta.files, self._chain.cipher)
+            raise DamagedBackupError(str(e)) from e
+
+    def _value(self, data_key: bytes, stored: bytes) -> bytes | None:
+        record = parse_write(stored)
+        if record.write_type != PUT:
+            return None
+        if record.short_value is not None:
+            self._head = stored[: record.short_value_at - 1]
+            return record.short_value
+        value = self._values.find(data_key, data_key + encode_ts(record.start_ts))
+        if value is None:
+            raise CorruptionError(
+                f"{self._chain.newest[0].where}: the value of {data_key.hex().upper()} is missing "
+                "from the default CF, so the backup is corrupt"
+            )
+        return value
+
+
+class _Seeker:
+    """Moves forward through the records of one column family."""
+
+    def __init__(self, records: ChainRecords, upper: bytes) -> None:
+        self._records, self._upper = records, upper
+        self._scan: ChainScan | None = None
+        self._keys: list[bytes] = []
+        self._values: list[bytes] = []
+        self._last = b""
+
+    def find(self, data_key: bytes, prefix: bytes) -> bytes | None:
+        """Return the first record that starts with `prefix`, a version of `data_key` or itself."""
+        if self._last < prefix:
+            self._advance(data_key, prefix)
+        keys = self._keys
+        at = bisect_left(keys, prefix)
+        return self._values[at] if at < len(keys) and keys[at].startswith(prefix) else None
+
+    def _advance(self, data_key: bytes, prefix: bytes) -> None:
+        skipped = 0
+        while True:
+            if self._scan is None or skipped == _BATCHES_BEFORE_SEEK:
+                self._scan = self._records.scan(data_key, self._upper)
+            batch = self._scan.take()
+            if batch is None:
+                self._keys, self._values, self._last = [], [], DATA_END
+                return
+            keys, values = batch
+            if len(keys) and (last := keys[len(keys) - 1]) >= prefix:
+                self._keys, self._values, self._last = keys.tolist(), values.tolist(), last
+                return
+            skipped += 1
