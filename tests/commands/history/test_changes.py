@@ -1,0 +1,93 @@
+"""Tests of `bkctl changes`."""
+
+import json
+
+import pyarrow.parquet
+import pytest
+
+from tests.commands.history.conftest import HOSTILE
+from tests.support.console import bkctl
+
+
+def changes(shop, *options):
+    outcome = bkctl("changes", *shop.db, "--start-ts", shop.start, *options)
+    assert outcome.code == 0, outcome.stderr
+    return outcome
+
+
+def lines(shop, *options):
+    return list(map(json.loads, changes(shop, "--format", "jsonl", *options).stdout.splitlines()))
+
+
+def test_transactions_are_listed_in_commit_order_and_the_accident_is_marked(shop):
+    listed = changes(shop, "--json").document["transactions"]
+    assert [int(each["start_ts"]) for each in listed] == list(shop.ids.values())[1:]
+    assert listed[1]["tables"] == {"shop.orders": {"inserted": 0, "updated": 30, "deleted": 0}}
+    marked = [line for line in changes(shop).stdout.splitlines() if line.startswith("*")]
+    assert [line.split()[2] for line in marked] == [str(shop.ids["accident"])]
+
+
+def test_row_history_uses_the_schema_of_each_commit(shop):
+    found = lines(shop, "shop.renamed_r3")
+    assert [(each["table"], each["before"], each["after"]) for each in found] == [
+        ("shop.orders", {"id": "3", shop.column: HOSTILE}, {"id": "3", shop.column: "bad"}),
+        (
+            "shop.orders",
+            {"id": "3", shop.column: "bad", "extra": None},
+            {"id": "3", shop.column: "bad", "extra": {"hex": "FF"}},
+        ),
+    ]
+
+
+def test_filter_matches_any_name_that_a_table_had(shop):
+    assert lines(shop, "--filter", "shop.orders") == lines(shop, "--filter", "shop.renamed")
+    assert [each["op"] for each in lines(shop, "--filter", "shop.gone")] == ["insert"]
+
+
+def test_files_have_the_same_changes_as_stdout(shop, tmp_path):
+    expected = sorted((each["key"], int(each["start_ts"]), each["op"]) for each in lines(shop))
+    written = changes(shop, "--format", "parquet", "--to", tmp_path / "new", "--json").document
+    assert written == json.loads((tmp_path / "new" / "metadata").read_text())
+    tables = [pyarrow.parquet.read_table(tmp_path / "new" / name) for name in written["files"]]
+    rows = [row for table in tables for row in table.to_pylist()]
+    assert sorted((row["key"], row["start_ts"], row["op"]) for row in rows) == expected
+    assert [row["after.extra"] for row in rows if "after.extra" in row] == [b"\xff"]
+    (deleted,) = (row for row in rows if row["op"] == "delete")
+    assert (deleted["before.id"], deleted["after.id"]) == (2, None)
+
+    again = bkctl("changes", *shop.db, "--txn", 1, "--format", "csv", "--to", tmp_path / "new")
+    assert (again.code, "not empty" in again.stderr) == (2, True)
+
+
+def test_csv_on_stdout(shop):
+    head, row = changes(shop, "--format", "csv", "--txn", shop.ids["insert"]).stdout.splitlines()
+    assert head.endswith(f'"before.id","before.{shop.column}","after.id","after.{shop.column}"')
+    assert row.startswith(f'"shop.orders","insert",{shop.ids["insert"]},')
+    assert row.endswith(',\\N,\\N,31,"new"')
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ((), "specify --start-ts"),
+        (("--txn", "-5m"), "not a transaction ID"),
+        (("--start-ts", 9, "--end-ts", 5), "is later than --end-ts"),
+        (("--start-ts", 1, "--format", "xml"), "is not one of"),
+        (("--start-ts", 1, "--format", "parquet"), "requires --to"),
+        (("--start-ts", 1, "--filter", "no.table"), "no table had a matching name"),
+        (("--start-ts", 1, "t1"), "is not a row"),
+        (("--txn", 5), "no such transaction"),
+    ],
+)
+def test_invalid_options_are_refused(shop, options, cause):
+    outcome = bkctl("changes", *shop.db, *options)
+    assert (outcome.code, outcome.stdout) == (2, "")
+    assert cause in outcome.stderr
+
+
+def test_configured_backup_settings_do_not_select_changes(shop, tmp_path):
+    config = tmp_path / "bkctl.toml"
+    config.write_text('end-ts = "1"\nfilter = ["shop.gone"]\nformat = "sql"\n')
+    assert changes(shop, "--config", config, "--end-ts", shop.end).stdout == (
+        changes(shop, "--end-ts", shop.end).stdout
+    )
