@@ -14,18 +14,21 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import region_map_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
-from bkctl.errors import UsageError
+from bkctl.errors import GcPassedError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
     from bkctl.cluster.regions import RecordSource
     from bkctl.history.model import History
+    from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.regions.region_map import RegionMap, Skipped
+    from bkctl.repository.log.backup import LogBackup
 
 
 class HistorySources(OptionGroup, frozen=True):
@@ -62,6 +65,7 @@ class HistorySources(OptionGroup, frozen=True):
     tls: TlsOptions = TlsOptions()
     backups: Backups = Backups()
     encryption: Encryption = Encryption()
+    log: LogOptions = LogOptions()
     access: SourceAccess = SourceAccess()
 
 
@@ -83,7 +87,8 @@ def open_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
 
         opened = store_history(_store_request(sources, end_ts), start_ts, end_ts, notify)
     elif sources.backups.storage is not None:
-        opened = _repository_history(sources, start_ts, end_ts)
+        read = _backup_history if sources.log.log_url is None else _log_history
+        opened = read(sources, start_ts, end_ts)
     elif sources.pd is not None:
         opened = _cluster_history(sources, start_ts, end_ts)
     else:
@@ -101,18 +106,30 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
     Raise UsageError if the command line itself names sources that exclude each other.
     """
     ctx = get_current_context(silent=True)
-    values = {"db": sources.db, "pd": sources.pd, "storage": sources.backups.storage}
+    storage, log_url = sources.backups.storage, sources.log.log_url
+    values = {"db": sources.db, "pd": sources.pd, "storage": storage, "log_url": log_url}
     typed = {
         name for name, value in values.items() if value and not (ctx and value_origin(ctx, name))
     }
-    if {"db", "storage"} <= typed:
-        raise UsageError("--db and --storage cannot be used together; specify only one source")
-    if "storage" in typed:
+    if typed & {"storage", "log_url"}:
+        if "db" in typed:
+            other = "--storage" if "storage" in typed else "--log"
+            raise UsageError(f"--db and {other} cannot be used together; specify only one source")
+        if storage is None:
+            raise UsageError(
+                "--log requires --storage, because the old values of rows come from a backup; "
+                "specify a repository with a backup that was taken while the log was running"
+            )
+        if "pd" in typed and log_url is None:
+            raise UsageError(
+                "--pd and --storage cannot be used together without --log; add --log, or specify "
+                "only one source"
+            )
         return structs.replace(sources, db=None, pd=sources.pd if "pd" in typed else None)
     if typed:
         backups = structs.replace(sources.backups, storage=None)
         return structs.replace(sources, db=sources.db if "db" in typed else None, backups=backups)
-    return structs.replace(sources, db=None) if values["storage"] else sources
+    return structs.replace(sources, db=None) if storage else sources
 
 
 def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest:
@@ -149,7 +166,7 @@ def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest
 
 def _cluster_history(
     sources: HistorySources, start_ts: int, end_ts: int | None
-) -> contextlib.AbstractContextManager[History]:
+) -> contextlib.AbstractContextManager[ClusterHistory]:
     from bkctl.history.sources.cluster import cluster_history
 
     assert sources.pd is not None
@@ -157,7 +174,66 @@ def _cluster_history(
     return cluster_history(sources.pd, tls, start_ts, end_ts, notify, gc_safe_point=point)
 
 
-def _repository_history(
+@contextlib.contextmanager
+def _backup_history(
     sources: HistorySources, start_ts: int, end_ts: int | None
-) -> contextlib.AbstractContextManager[History]:
-    raise UsageError("changes cannot be read from --storage; specify --db or --pd")
+) -> Iterator[History]:
+    from bkctl.history.sources.backups import backup_history
+
+    cipher, store_id = sources.encryption.cipher(), sources.backups.store_id
+    with (
+        sources.backups.open(cipher) as storage,
+        backup_history(storage, start_ts, end_ts, cipher=cipher, store_id=store_id) as history,
+    ):
+        yield history
+
+
+@contextlib.contextmanager
+def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+    """Yield the log's history, continued after its checkpoint by the cluster's if --pd is set."""
+    from bkctl.history.sources.joined import JoinedHistory
+    from bkctl.history.sources.log import log_history
+
+    cipher = sources.encryption.cipher()
+    with contextlib.ExitStack() as stack:
+        log = stack.enter_context(sources.log.open())
+        checkpoint, later = log.range.end_ts, None
+        if sources.pd is not None and (end_ts is None or end_ts > checkpoint):
+            later = stack.enter_context(_after_log(sources, log, max(start_ts, checkpoint), end_ts))
+            if start_ts >= checkpoint:
+                yield later
+                return
+            end_ts = checkpoint
+        opened = log_history(
+            stack.enter_context(sources.backups.open(cipher)),
+            log,
+            start_ts,
+            end_ts,
+            cipher=cipher,
+            store_id=sources.backups.store_id,
+            work_dir=sources.access.work_dir,
+        )
+        earlier = stack.enter_context(opened)
+        yield earlier if later is None else JoinedHistory(earlier, later)
+
+
+@contextlib.contextmanager
+def _after_log(
+    sources: HistorySources, log: LogBackup, start_ts: int, end_ts: int | None
+) -> Iterator[History]:
+    """Yield the cluster's history from `start_ts`, which is not before the log's checkpoint."""
+    with contextlib.ExitStack() as stack:
+        try:
+            history = stack.enter_context(_cluster_history(sources, start_ts, end_ts))
+        except GcPassedError:
+            raise GcPassedError(
+                f"{log.where}: the log backup ends at {format_ts(log.range.end_ts)}, and the "
+                f"cluster's GC safe point is past {format_ts(start_ts)}, so the changes in between "
+                "are unknown. Omit --pd to read only the log"
+            ) from None
+        if not log.is_of_cluster(history.cluster_id):
+            raise UsageError(
+                f"{log.where}: the log backup is of cluster {log.cluster_id}, but --pd belongs to "
+                f"cluster {history.cluster_id}; specify the PD of the log's cluster, or omit --pd"
+            )
+        yield history
