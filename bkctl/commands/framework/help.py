@@ -27,7 +27,7 @@ _EVERYDAY = {
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --to --update --pd --as-new --tidb --rename --filter --start-key "
     "--end-key --dry-run",
-    "verify": "--storage --all --level --subset --against --topology --region-map --jobs",
+    "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",
 }
 # Options that every command has. Only --help-all shows them.
 _COMMON = frozenset({"--config", "--log-format", "--log-file", "--redact", "--help-all", "--quiet"})

@@ -14,6 +14,7 @@ from msgspec import structs
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import RegionMapFrom, naming_region_map, region_map_loader
 from bkctl.commands.options.repository import Backups
@@ -75,11 +76,12 @@ Raft quorum.
 similar size and a file always stays in the same one, so seven runs read everything. --subset 5%
 reads the next 5% each day. Backup metadata, file names and sizes are still checked for all files.
 
-For a br log backup, verify reports the time range and checks the presence and the size of the data
-files, at every level.
+A br log backup is verified with --log URL, or by name if it is in the repository. verify reports
+its time range, and checks its data files at the chosen level. Only --level deep needs the key of an
+encrypted log.
 
-With --all or several names, --json prints a list. --store-id limits the newest backup or --all to
-one store.
+With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
+newest backup or --all to one store.
 
 \b
 Example:
@@ -163,6 +165,7 @@ def verify(
     *,
     names: Names = None,
     backups: Backups,
+    log_backup: LogOptions,
     every: All = False,
     level: LevelOption = Level.SHA256,
     subset: SubsetOption = None,
@@ -200,41 +203,78 @@ def verify(
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     store = _against(openings, region_map, load, access.allow_minority, safe_point)
     cipher = encryption.cipher()
-    spec = backups.spec(cipher)
+    open_verifier = partial(
+        Verifier,
+        level=level,
+        jobs=bounded_jobs(jobs),
+        cipher=cipher,
+        allow_gaps=allow_gaps,
+        subset=part,
+        log_keys=log_backup.keys(),
+        work_dir=access.work_dir,
+    )
+    is_asked = bool(names or every or store)
+    has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
     found: list[Verification] = []
-    count = bounded_jobs(jobs)
-    with (
-        Verifier(spec, level, count, cipher, allow_gaps=allow_gaps, subset=part) as verifier,
-        contextlib.nullcontext() if remote is None else remote_workers(remote, spec) as executor,
-    ):
-        store = store and structs.replace(store, remote=executor)
-        chosen = verifier.all_names(backups.store_id) if every else names or [LATEST]
-        chosen = [verifier.newest(backups.store_id) if name == LATEST else name for name in chosen]
-        for name in (several := list(dict.fromkeys(chosen))):
-            try:
-                with naming_region_map(region_map or ""):
-                    listener = with_job_count_notice(make_listener(progress.value), jobs)
-                    found.append(verifier.verify(name, listener, store))
-            except BkctlError as e:
-                if len(several) == 1:
-                    raise
-                found.append(failed_verification(name, level, e))
-            if found[-1].damaged_keys:
-                load_table_names(spec, name, cipher)
-                found[-1] = _with_tables(found[-1])
-            if not output.json:
-                has_keys = found[-1].status != "ok" or found[-1].holes or found[-1].uncovered
-                if has_keys and not found[-1].damaged_keys:
+    if has_backups:
+        spec = backups.spec(cipher)
+        with (
+            open_verifier(spec) as verifier,
+            contextlib.nullcontext()
+            if remote is None
+            else remote_workers(remote, spec) as executor,
+        ):
+            store = store and structs.replace(store, remote=executor)
+            chosen = verifier.all_names(backups.store_id) if every else names or [LATEST]
+            chosen = [
+                verifier.newest(backups.store_id) if name == LATEST else name for name in chosen
+            ]
+            for name in (several := list(dict.fromkeys(chosen))):
+                try:
+                    with naming_region_map(region_map or ""):
+                        listener = with_job_count_notice(make_listener(progress.value), jobs)
+                        found.append(verifier.verify(name, listener, store))
+                except BkctlError as e:
+                    if len(several) == 1:
+                        raise
+                    found.append(failed_verification(name, level, e))
+                if found[-1].damaged_keys:
                     load_table_names(spec, name, cipher)
-                _print(Page.of_stdout(), found[-1])
+                    found[-1] = _with_tables(found[-1])
+                if not output.json:
+                    has_keys = found[-1].status != "ok" or found[-1].holes or found[-1].uncovered
+                    if has_keys and not found[-1].damaged_keys:
+                        load_table_names(spec, name, cipher)
+                    _print(Page.of_stdout(), found[-1])
+    if has_log:
+        with open_verifier(log_backup.spec()) as verifier:
+            found.append(verifier.verify_log())
+        if not output.json:
+            _print(Page.of_stdout(), found[-1])
     documents = [verification.to_json_dict() for verification in found]
-    document = documents if every or len(names or ()) > 1 else documents[0]
+    is_list = every or len(names or ()) > 1 or (has_backups and has_log)
+    document = documents if is_list else documents[0]
     _record_outcome(found, document)
     if output.json:
         print_json(document)
     code = _exit_code(found)
     if code:
         raise typer.Exit(code)
+
+
+def _targets(
+    ctx: typer.Context, backups: Backups, log_backup: LogOptions, *, asks_for_backups: bool
+) -> tuple[bool, bool]:
+    """Return whether to verify the repository's backups, and whether to verify the log at --log.
+
+    If the command line names only one of the two, a configured URL of the other is ignored.
+    """
+    if log_backup.log_url is None:
+        return True, False
+    names_backups = asks_for_backups or bool(backups.storage and not value_origin(ctx, "storage"))
+    if not value_origin(ctx, "log_url"):
+        return names_backups, True
+    return names_backups or backups.storage is not None, not names_backups
 
 
 def _with_tables(found: Verification) -> Verification:

@@ -37,6 +37,10 @@ class Subset(Struct, frozen=True):
     ring: int
     text: str
 
+    def has(self, file_name: str) -> bool:
+        """Return whether a file of a log backup, whose files keep growing, is in this subset."""
+        return (_hash(file_name) - self.start) % self.ring < self.width
+
     def of(self, name: str, pairs: Sequence[Pair]) -> list[Pair]:
         """Return the files of the backup `name` that belong to this subset, in their given order.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError, UsageError
 from bkctl.maintain.check.file import Finding, group_files_by_range
-from bkctl.maintain.check.log_backup import check_log_backup
+from bkctl.maintain.check.log_backup import LogChecker
 from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.maintain.compare.chain_plan import Chain, read_chain
 from bkctl.maintain.compare.comparison_plan import Against as Against
@@ -48,8 +49,11 @@ from bkctl.repository.catalog.listing import (
     root_name,
 )
 from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.log.backup import find_log
+from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 
@@ -84,6 +88,7 @@ class Verification(Struct, frozen=True):
     - `notices`: informational messages.
     - `damaged_keys`: the key ranges of the corrupt or missing SST files.
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
+    - `log_range`: the times that a br log backup covers.
     """
 
     name: str
@@ -100,6 +105,7 @@ class Verification(Struct, frozen=True):
     notices: tuple[str, ...] = ()
     damaged_keys: KeySet = NO_KEYS
     damaged_tables: tuple[str, ...] = ()
+    log_range: LogRange | None = None
 
     @property
     def status(self) -> str:
@@ -124,6 +130,8 @@ class Verification(Struct, frozen=True):
             ],
             "seconds": self.seconds,
         }
+        if self.log_range is not None:
+            document |= {"start_ts": self.log_range.start_ts, "end_ts": self.log_range.end_ts}
         if self.damaged_tables:
             document["damaged_tables"] = list(self.damaged_tables)
         if self.part_read is not None:
@@ -161,6 +169,8 @@ class Verifier:
         *,
         allow_gaps: bool = False,
         subset: Subset | None = None,
+        log_keys: LogKeys = NO_LOG_KEYS,
+        work_dir: Path | None = None,
     ) -> None:
         """Open the repository whose backups are to be verified.
 
@@ -168,7 +178,7 @@ class Verifier:
         backup chain are reported but do not count as corruption. With `subset`, only that subset of
         each backup's files is read. Errors from `open_storage` propagate.
         """
-        self._cipher = cipher
+        self._cipher, self._log_keys, self._work_dir = cipher, log_keys, work_dir
         self._allow_gaps, self._subset = allow_gaps, subset
         self._catalog: Catalog | None = None
         self._so_far: dict[str, ChainSoFar] = {}
@@ -254,7 +264,12 @@ class Verifier:
         if meta is not None and meta.start_version and not meta.end_version:
             summary = self._read_catalog().chains.look_up(name)
             if summary.state is BackupState.LOG:
-                return self._verify_log(backup_dir, summary, against, started_at)
+                if against is not None:
+                    raise UsageError(
+                        f"{backup_dir.where} is a br log backup, which cannot be compared with a "
+                        "store. Run verify without --against"
+                    )
+                return self.verify_log(name)
         results: list[JobResult] = []
         differences: Differences | None = None
         part_read: PartRead | None = None
@@ -294,29 +309,33 @@ class Verifier:
             damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
         )
 
-    def _verify_log(
-        self,
-        backup_dir: BackupDir,
-        summary: BackupSummary,
-        against: Against | None,
-        started_at: float,
-    ) -> Verification:
-        if against is not None:
-            raise UsageError(
-                f"{backup_dir.where} is a br log backup, which cannot be compared with a store. "
-                "Run verify without --against"
-            )
-        checked = check_log_backup(self._storage, backup_dir, summary)
-        seconds = round(time.monotonic() - started_at, 3)
+    def verify_log(self, name: str | None = None) -> Verification:
+        """Verify the br log backup `name`, or by default the one at the storage URL itself.
+
+        Raise UsageError if it is not a log backup, or if its key is needed and missing or wrong.
+        """
+        started_at, level, subset = time.monotonic(), self._level, self._subset
+        backup_dir = find_log(self._storage) if name is None else open_backup(self._storage, name)
+        checked = LogChecker(
+            self._storage,
+            backup_dir,
+            self._log_keys,
+            lambda path: level is not Level.SIZE and (subset is None or subset.has(path)),
+            deep=level is Level.DEEP,
+            joins=level is Level.DEEP and subset is None,
+            work_dir=self._work_dir,
+        ).run()
         return Verification(
-            summary.name,
-            Level.SIZE,
+            backup_dir.name,
+            level,
             checked.files,
-            0,
-            checked.findings,
+            checked.checked_bytes,
+            tuple(checked.findings),
             (),
-            seconds,
-            notices=checked.notices,
+            round(time.monotonic() - started_at, 3),
+            part_read=None if subset is None else PartRead(subset.text, checked.files_read),
+            notices=tuple(checked.notices),
+            log_range=checked.range,
         )
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:

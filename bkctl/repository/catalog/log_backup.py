@@ -11,17 +11,12 @@ A log backup is not part of any backup chain: `br restore point` applies it to a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from msgspec import Struct
 
-from bkctl.codec.stream import ByteStream
-from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
-from bkctl.repository.backupmeta.proto_fields import iter_fields
 from bkctl.storage.base import NotFoundError, Storage
 
 METADATA_FOLDER = f"{LOG_DATA_FOLDER}/backupmeta"
@@ -30,8 +25,6 @@ MIGRATIONS_FOLDER = f"{LOG_DATA_FOLDER}/migrations"
 
 _CHECKPOINT_SIZE = 8
 _MAX_TEXT = 4096
-# Fields of Metadata that list data files, each with the fields of their path and their size.
-_DATA_FILE_FIELDS = {1: (2, 14), 6: (1, 6)}
 
 
 class LogRange(Struct, frozen=True):
@@ -61,29 +54,6 @@ def read_log_range(storage: Storage, backup_dir: BackupDir, task_start_ts: int) 
         if name.endswith(".ts")
     )
     return LogRange(start_ts, max([start_ts, *checkpoints]))
-
-
-def read_data_files(backup_dir: BackupDir, metadata_name: str) -> Iterator[tuple[str, int]]:
-    """Yield the name and size of each data file that a `.meta` file of a br log backup lists."""
-    where = f"{backup_dir.where}: {metadata_name}"
-    with backup_dir.open_index(metadata_name) as stored:
-        stream = stored.stream()
-        for field in iter_fields(stream, stored.size, where):
-            if field.is_bytes and field.number in _DATA_FILE_FIELDS:
-                numbers = _DATA_FILE_FIELDS[field.number]
-                yield _read_data_file(stream, field.start + field.size, *numbers, where)
-
-
-def _read_data_file(
-    stream: ByteStream, end: int, path_field: int, size_field: int, where: str
-) -> tuple[str, int]:
-    path, size = "", 0
-    for field in iter_fields(stream, end, where):
-        if field.number == path_field and field.is_bytes and field.size <= _MAX_TEXT:
-            path = stream.take(field.size).decode(errors="replace")
-        elif field.number == size_field and not field.is_bytes:
-            size = decode_uvarint(field.value, 0)[0]
-    return path, size
 
 
 def _read_small(backup_dir: BackupDir, name: str) -> bytes:

@@ -10,6 +10,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
 from bkctl.repository.catalog.log_backup import LogRange, read_log_range
@@ -35,11 +36,7 @@ class LogBackup:
         """Read the log's time range; see `open_log` for the errors."""
         self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
         self.where = backup_dir.where
-        meta = backup_dir.read_meta()
-        if meta.end_version or not meta.start_version:
-            raise UsageError(
-                f"{self.where} is not a log backup; specify the URL that br log start was given"
-            )
+        meta = read_log_meta(backup_dir)
         migrations = read_migrations(storage, backup_dir)
         if migrations.unsupported:
             raise UsageError(
@@ -133,15 +130,30 @@ def open_log(storage: Storage, keys: LogKeys = NO_LOG_KEYS) -> LogBackup:
     Raise UsageError if there is none or bkctl cannot read its format, DamagedBackupError if it is
     corrupt, or StorageError.
     """
+    try:
+        return LogBackup(storage, find_log(storage), keys)
+    except CorruptionError as e:
+        raise DamagedBackupError(str(e)) from None
+
+
+def find_log(storage: Storage) -> BackupDir:
+    """Return the directory at the root of `storage`; raise UsageError if it has no backupmeta."""
     if storage.stat(META_NAME) is None:
         raise UsageError(
             f"{storage.url}: there is no log backup ({META_NAME} is missing); specify the URL that "
             "br log start was given"
         )
-    try:
-        return LogBackup(storage, RootBackupDir(storage, root_name(storage)), keys)
-    except CorruptionError as e:
-        raise DamagedBackupError(str(e)) from None
+    return RootBackupDir(storage, root_name(storage))
+
+
+def read_log_meta(backup_dir: BackupDir) -> BackupMeta:
+    """Read a log backup's backupmeta; raise UsageError if it is that of another kind of backup."""
+    meta = backup_dir.read_meta()
+    if meta.end_version or not meta.start_version:
+        raise UsageError(
+            f"{backup_dir.where} is not a log backup; specify the URL that br log start was given"
+        )
+    return meta
 
 
 def _encoded(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
