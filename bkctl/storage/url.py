@@ -29,6 +29,7 @@ from bkctl.storage.base import Storage, check_name
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.storage.noop import NoopStorage
+from bkctl.storage.overlay import OverlayStorage
 from bkctl.storage.retry import RetryStorage
 
 if TYPE_CHECKING:
@@ -106,8 +107,9 @@ class StorageSpec(Struct, frozen=True):
       passed_over  the names of unknown options, which are ignored as in br
       rate_limit   the limit on bytes written per second, if any
       meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
+      overlay      a local directory that readers see as one more directory of the storage
 
-    `rate_limit` and `meta_cipher` do not come from the URL; the caller sets them with
+    `rate_limit`, `meta_cipher` and `overlay` do not come from the URL; the caller sets them with
     msgspec.structs.replace. str() and repr() mask secret values.
     """
 
@@ -119,6 +121,7 @@ class StorageSpec(Struct, frozen=True):
     rate_limit: RateLimit | None = None
     passed_over: tuple[str, ...] = ()
     meta_cipher: Cipher | None = None
+    overlay: str = ""
 
     @property
     def display(self) -> str:
@@ -220,6 +223,8 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
         if isinstance(storage, RetryStorage):
             storage.on_retry = metrics.count_retry
         storage = MetricsStorage(storage, metrics)
+    if spec.overlay:
+        storage = OverlayStorage(storage, Path(spec.overlay))
     storage.meta_cipher = spec.meta_cipher
     return storage
 

@@ -150,6 +150,12 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         else:
             self.window()
 
+    def window_among(self, names: NamedKeys) -> tuple[bytes, bytes]:
+        """Return the range of transactional keys, looking up any table names in `names`."""
+        if self.named:
+            return self.resolve_named_range(names)
+        return self.window_of(None, None, is_raw=False)
+
     def window_of(self, pd: str | None, tls: Tls | None, *, is_raw: bool) -> tuple[bytes, bytes]:
         """Parse --start-key and --end-key into unencoded keys, and add the prefix of --keyspace if
         it is set.

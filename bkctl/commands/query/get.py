@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,9 +11,11 @@ import typer
 from bkctl.commands.framework.declare import option, parse_ts
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.key_range import check_no_keyspace, resolve_keyspace_id
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
+from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_key_range
@@ -23,16 +26,18 @@ from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
+    from bkctl.codec.cipher import Cipher
     from bkctl.repository.read.chain_reader import Answer, ChainReader
     from bkctl.repository.read.row_decoder import Entry
+    from bkctl.tidb.schema.named_keys import NamedKeys
 
 HELP = """\
 Prints the key's value as of the backup's end. An incremental backup is read together with its base
 backups. Select the backup by NAME, with latest (the default), or with --at TS for the newest backup
 that ends at or before TS. Only the blocks that contain the key are read, and their checksums are
-verified.
+verified. With --log, the value is as of exactly --at TS (docs/point-in-time.md).
 
 KEY is hexadecimal, or a TiDB key as bkctl prints it: t100_r625 is row 625 of table 100, and so is
 shop.orders_r625 if the table had that name in the backup. For other formats, see --key-format. An
@@ -75,7 +80,10 @@ class BackupChoice(Backups, frozen=True):
             "--at",
             metavar="TS",
             parser=parse_ts,
-            help="Use the newest backup that ends at or before this time.",
+            help=(
+                "Use the newest backup that ends at or before this time. With --log, use the data "
+                "as of exactly this time."
+            ),
         ),
     ] = None
 
@@ -108,6 +116,7 @@ def get(
     key: Key,
     backup: Backup = None,
     backups: BackupChoice,
+    log_backup: LogOptions,
     key_format: FormatOfKey = KeyFormat.HEX,
     keyspace: Keyspace = None,
     value_only: ValueOnly = False,
@@ -115,21 +124,23 @@ def get(
     output: Output,
 ) -> None:
     """Read one key from a backup, and print its value or why it was not found."""
-    from bkctl.repository.read.chain_reader import KeyState, open_chain
+    from bkctl.repository.read.chain_reader import KeyState
     from bkctl.ui.reports import key_values as answers
 
     if output.json and value_only:
         raise UsageError("--json and --value-only cannot be used together; specify only one")
-    check_choice(backup, backups.at)
+    check_choice(backup, backups.at, log_backup)
     raw_key = b""
     if has_name := is_named(key, key_format):
         check_no_keyspace(keyspace)
     elif not (raw_key := parse_key(key, key_format)):
         raise UsageError("the KEY argument is empty; specify the key to read")
-    cipher = encryption.cipher()
-    with backups.open(cipher) as storage:
-        reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
-        warn(reader)
+
+    def window(names: NamedKeys) -> tuple[bytes, bytes]:
+        found = names.key(key.strip()) if has_name else raw_key
+        return found, found + b"\0"
+
+    with open_reader(backup, backups, log_backup, encryption.cipher(), window) as reader:
         if has_name:
             raw_key = reader.named_keys(key).key(key.strip())
         if keyspace is not None:
@@ -161,24 +172,47 @@ def _warn_if_uncertain(reader: ChainReader, raw_key: bytes) -> None:
         log.warning("note", f"the key is uncertain, so the answer may be wrong: {each.reason}")
 
 
-def check_choice(backup: str | None, at: int | None) -> None:
+def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:
     """Validate the options that `bkctl get` and `bkctl scan` share.
 
-    Raise UsageError if both a backup name and --at are set, or if --redact is on, which would hide
-    the keys that these commands print.
+    Raise UsageError if both a backup name and --at are set without --log, or if --redact is on,
+    which would hide the keys that these commands print.
     """
-    if backup is not None and at is not None:
+    if backup is not None and at is not None and log_backup.log_url is None:
         raise UsageError("NAME and --at cannot be used together; specify only one")
     if redaction.is_on():
         raise UsageError("--redact would hide the keys that this command prints; remove --redact")
 
 
-def warn(reader: ChainReader) -> None:
-    """Warn about the backups that `reader` skipped when it chose which backup to read.
+@contextmanager
+def open_reader(
+    name: str | None,
+    backups: BackupChoice,
+    log_backup: LogOptions,
+    cipher: Cipher | None,
+    window: Callable[[NamedKeys], tuple[bytes, bytes]],
+) -> Iterator[ChainReader]:
+    """Open the selected backup chain, and warn about the backups that were skipped for it.
 
-    A backup is skipped if it is corrupt or covers different data than the chosen one.
+    --log is applied to the key range that `window` returns.
     """
-    warn_of_skipped(reader.passed_over, reader.warnings)
+    from bkctl.repository.read.chain_reader import open_chain
+    from bkctl.storage.url import open_storage
+
+    spec, at = backups.spec(cipher), backups.at
+    with ExitStack() as stack:
+        if log_backup.log_url is not None:
+            from bkctl.repository.replay.backup import ReplayRequest, select_keys
+
+            request = ReplayRequest(
+                spec, name, at, backups.store_id, cipher, select_keys(None, window)
+            )
+            replay = stack.enter_context(replayed(log_backup, request, allow_gaps=True))
+            spec, name, at = replay.storage, replay.name, None
+        storage = stack.enter_context(open_storage(spec))
+        reader = open_chain(storage, name, at, store_id=backups.store_id, cipher=cipher)
+        warn_of_skipped(reader.passed_over, reader.warnings)
+        yield reader
 
 
 def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:

@@ -15,13 +15,14 @@ import typer
 from bkctl.commands.framework.declare import option
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.query.get import (
     NOT_COVERED,
     Backup,
     BackupChoice,
     check_choice,
-    warn,
+    open_reader,
     with_rows,
 )
 from bkctl.tidb.tablecodec import table_of
@@ -41,7 +42,7 @@ HELP = """\
 Prints up to --limit keys of [--start-key, --end-key) in order, as of the backup's end. Without
 bounds, the range is the entire backup. Select the backup by NAME, with latest (the default), or
 with --at TS for the newest backup that ends at or before TS. Only the blocks that contain the keys
-are read.
+are read. With --log, the keys are as of exactly --at TS (docs/point-in-time.md).
 
 Keys are hexadecimal, or TiDB keys as bkctl prints them: --start-key t100 --end-key t101 is table
 100, and so is --start-key shop.orders if the table had that name in the backup. shop.orders_r
@@ -83,6 +84,7 @@ def scan(
     *,
     backup: Backup = None,
     backups: BackupChoice,
+    log_backup: LogOptions,
     keys: KeysOfKeyspace,
     limit: Limit = 100,
     skip_damaged: SkipDamaged = False,
@@ -90,16 +92,13 @@ def scan(
     output: Output,
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
-    from bkctl.repository.read.chain_reader import open_chain
     from bkctl.repository.read.chain_salvage import salvaging
     from bkctl.repository.read.lost_keys import advising_skip_damaged
 
-    check_choice(backup, backups.at)
+    check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
-    cipher = encryption.cipher()
-    with backups.open(cipher) as storage, contextlib.ExitStack() as stack:
-        reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
-        warn(reader)
+    opened = open_reader(backup, backups, log_backup, encryption.cipher(), keys.window_among)
+    with opened as reader, contextlib.ExitStack() as stack:
         stack.enter_context(advising_skip_damaged(is_set=skip_damaged))
         salvage = stack.enter_context(salvaging(reader)) if skip_damaged else None
         if salvage is not None:

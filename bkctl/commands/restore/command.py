@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.config_file import value_origin
@@ -24,12 +24,14 @@ from bkctl.commands.framework.declare import (
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.query.get import BackupChoice
 from bkctl.commands.restore.overwrite import put_back
+from bkctl.commands.restore.source import restore_window, with_log
 from bkctl.commands.restore.to_cluster import IntoCluster, into_cluster, record_restore_result
 from bkctl.commands.restore.to_tidb import IntoTidb, into_tidb
 from bkctl.commands.runtime.job_count import bounded_jobs
@@ -42,7 +44,6 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
     from bkctl.maintain.check.file import Finding
     from bkctl.restore.directory.run import RestoreResult
     from bkctl.restore.plan import RestorePlan, RestoreRequest
@@ -54,6 +55,9 @@ ends at or before TS. Add --store-id if the repository has backups of several st
 backup is restored together with its base backups. Every file is verified first: its hash, its
 blocks and its key order. --start-key and --end-key restore only a key range. --filter restores the
 rows and indexes of the matching TiDB tables, by their names at the time of the backup.
+
+With --log, a br log backup is applied to the backup, up to exactly --at TS or by default to the
+log's checkpoint (docs/point-in-time.md).
 
 With --pd on the command line, the data is ingested into a running TiKV cluster through TiKV's
 import service, and is available immediately (docs/restore.md). The cluster must not contain any of
@@ -185,6 +189,7 @@ def restore(
     backup: Backup = None,
     name: Name = None,
     backups: BackupChoice,
+    log_backup: LogOptions,
     directory: Directory,
     cluster: IntoCluster,
     tidb: IntoTidb,
@@ -205,8 +210,9 @@ def restore(
     """
     from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
 
-    given = [choice for choice in (backup, name, backups.at) if choice is not None]
-    if len(given) > 1:
+    has_log = log_backup.log_url is not None
+    choices = (backup, name, None if has_log else backups.at)
+    if sum(choice is not None for choice in choices) > 1:
         raise UsageError("NAME, --name and --at cannot be used together; specify only one")
     if directory.update and tables:
         raise UsageError(
@@ -224,16 +230,11 @@ def restore(
             "--skip-damaged"
         )
     cipher = encryption.cipher()
-    first, last = _window(
-        keys, backups, backup or name, cipher, fetching.work_dir, skips_damaged=skips_damaged
-    )
     request = RestoreRequest(
         storage=backups.spec(cipher),
         target=Path() if pd is not None else required("--to", directory.to),
         name=backup or name,
         at=backups.at,
-        start_key=first,
-        end_key=last,
         verify=not fetching.no_verify,
         jobs=bounded_jobs(fetching.jobs, DEFAULT_JOBS),
         cipher=cipher,
@@ -246,32 +247,25 @@ def restore(
         skips_damaged=skips_damaged,
         work_dir=fetching.work_dir,
     )
+    _check_target_options(cluster, tidb, pd)
+    keys.check_in_backup()  # report invalid options before reading the repository
+    empty_indexes = frozenset[tuple[int, int]]()
+    if has_log:
+        replaying = with_log(request, log_backup, keys, cluster, has_tidb=tidb.tidb is not None)
+        request, empty_indexes = ctx.with_resource(replaying)
+    first, last = restore_window(keys, request)
+    request = replace(request, start_key=first, end_key=last)
     if pd is not None:
         into = cluster.request(request, pd, tls.make(), fetching.work_dir)
         if tidb.tidb is not None:
-            if cluster.as_new:
-                raise UsageError(
-                    "--tidb and --as-new cannot be used together. Use --tidb to create new "
-                    "tables, or --as-new to overwrite existing keys"
-                )
-            code = into_tidb(into, tidb.tidb, tidb, output.json, dry_run=dry_run)
+            code = into_tidb(
+                into, tidb.tidb, tidb, output.json, dry_run=dry_run, empty_indexes=empty_indexes
+            )
         elif cluster.as_new:
             code = put_back(into, progress, output.json, dry_run=dry_run)
         else:
             code = into_cluster(into, progress, output.json, dry_run=dry_run)
         raise typer.Exit(code)
-    for option_name, is_given in (
-        ("--into-nonempty", cluster.into_nonempty),
-        ("--as-new", cluster.as_new),
-        ("--tidb", tidb.tidb),
-        ("--verify", cluster.verify),
-        ("--disable-ttl", cluster.disable_ttl),
-    ):
-        if is_given:
-            raise UsageError(
-                f"{option_name} applies only to a restore into a running cluster; specify "
-                f"--pd instead of --to, or remove {option_name}"
-            )
     if dry_run:
         findings, is_partial = _plan(request, output.json), False
     else:
@@ -284,6 +278,29 @@ def restore(
         raise typer.Exit(8)
 
 
+def _check_target_options(cluster: IntoCluster, tidb: IntoTidb, pd: str | None) -> None:
+    """Raise UsageError for options that do not fit the target of the restore."""
+    if pd is not None:
+        if tidb.tidb is not None and cluster.as_new:
+            raise UsageError(
+                "--tidb and --as-new cannot be used together. Use --tidb to create new "
+                "tables, or --as-new to overwrite existing keys"
+            )
+        return
+    for option_name, is_given in (
+        ("--into-nonempty", cluster.into_nonempty),
+        ("--as-new", cluster.as_new),
+        ("--tidb", tidb.tidb),
+        ("--verify", cluster.verify),
+        ("--disable-ttl", cluster.disable_ttl),
+    ):
+        if is_given:
+            raise UsageError(
+                f"{option_name} applies only to a restore into a running cluster; specify "
+                f"--pd instead of --to, or remove {option_name}"
+            )
+
+
 def _advise(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
     """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
@@ -292,41 +309,6 @@ def _advise(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
     if not (request.skips_damaged or any(map(is_in_metadata, findings))):
         first = "restore into a new directory without --update, and " if request.update else ""
         log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")
-
-
-def _window(
-    keys: KeysOfKeyspace,
-    backups: BackupChoice,
-    name: str | None,
-    cipher: Cipher | None,
-    work_dir: Path | None,
-    *,
-    skips_damaged: bool,
-) -> tuple[bytes, bytes]:
-    """Convert --start-key and --end-key into the start and end of the key range to restore.
-
-    If they name a table, as in `shop.orders_r7`, its ID is looked up in the backup's schemas. With
-    --keyspace, both keys get the keyspace's prefix.
-    """
-    keys.check_in_backup()  # report invalid options before reading the repository
-    if keys.named:
-        from bkctl.repository.read.chain_reader import open_chain
-        from bkctl.repository.read.chain_salvage import salvaging
-
-        with backups.open(cipher) as storage:
-            reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
-            with salvaging(reader, work_dir) if skips_damaged else nullcontext() as salvage:
-                reader = reader if salvage is None else salvage.schema_reader()[0]
-                return keys.resolve_named_range(reader.named_keys(*keys.named))
-    if keys.keyspace is None:
-        return keys.window()
-    from bkctl.repository.catalog.listing import read_catalog
-
-    with backups.open(cipher) as storage:
-        chain = read_catalog(storage).resolve(
-            name, backups.at, prefer_whole=True, store_id=backups.store_id
-        )
-    return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
 
 
 def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:

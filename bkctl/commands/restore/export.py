@@ -14,6 +14,7 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import option, parse_ts, required
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.raw_kv import RawOfVersion
@@ -60,6 +61,9 @@ offline one. Files are named as in Dumpling, and include the CREATE DATABASE and
 statements. A CSV or SQL export includes load.sh, which loads it into TiDB, MySQL or MariaDB, and
 lightning.toml for TiDB Lightning. Generated columns are omitted from the rows.
 
+With --log, a br log backup is applied to the backup chain, up to exactly --at TS or by default to
+the log's checkpoint (docs/point-in-time.md).
+
 Keys that belong to no table (TiKV without TiDB, or RawKV data) are exported as the table tikv.pairs
 with the key, value, commit time and expiry time. --to must be empty; the export is complete once it
 contains a file named metadata. If a Parquet type cannot represent a value (0000-00-00), that column
@@ -81,6 +85,7 @@ had no Raft quorum (--allow-minority); 8 rows were skipped or are uncertain
 129/130/143 interrupted.
 """
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
+_LOG_OPTIONS = frozenset(LogOptions.__struct_fields__)
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
     | {"master_key", "data_key", "pd"}
@@ -199,8 +204,8 @@ At = Annotated[
         metavar="TS",
         parser=parse_ts,
         help=(
-            "Export the newest backup that ends at or before this time. With --db, export the "
-            "stores' data as of this time."
+            "Export the newest backup that ends at or before this time. With --log or --db, "
+            "export the data as of exactly this time."
         ),
     ),
 ]
@@ -238,6 +243,7 @@ def export(
     pd: Pd = None,
     tls: TlsOptions,
     at: At = None,
+    log_backup: LogOptions,
     files: Files,
     tables: Filter = None,
     schemas: SchemaSource,
@@ -307,7 +313,7 @@ def export(
             contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
         else:
             contents = open_chain_contents(
-                request, backups, names, at, encryption, destination, stop.is_asked
+                request, backups, names, at, log_backup, encryption, destination, stop
             )
         with contents as found:
             naming.use(TableNames.of(found.schemas.tables))
@@ -353,7 +359,7 @@ def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     `is_from_stores` is true for an export from TiKV stores (--db), and false for an export from a
     backup.
     """
-    unread = _BACKUP_ONLY_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
+    unread = _BACKUP_ONLY_OPTIONS | _LOG_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
     if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
         unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
     for parameter in ctx.command.params:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,16 +14,19 @@ from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.region_map import region_map_loader
 from bkctl.commands.options.time_range import check_clock
-from bkctl.errors import UsageError
+from bkctl.commands.runtime.point_in_time import replayed
+from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.executor import Executor
     from bkctl.backup.model.request import BackupRequest, RegionMapLoader
     from bkctl.cluster.regions import RecordSource
     from bkctl.commands.options.encryption import Encryption
+    from bkctl.commands.options.log_backup import LogOptions
     from bkctl.commands.options.raw_kv import RawOfVersion
     from bkctl.commands.options.repository import Backups
     from bkctl.commands.options.store import SourceAccess
+    from bkctl.commands.runtime.signals import Stop
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
@@ -30,16 +34,18 @@ if TYPE_CHECKING:
     from bkctl.security import Tls
 
 
+@contextlib.contextmanager
 def open_chain_contents(
     request: ExportRequest,
     backups: Backups,
     names: list[str] | None,
     at: int | None,
+    log_backup: LogOptions,
     encryption: Encryption,
     destination: Destination,
-    is_cancelled: Callable[[], bool],
-) -> contextlib.AbstractContextManager[Contents]:
-    """Return a context manager that opens the backup to export, with the backups it depends on.
+    stop: Stop,
+) -> Iterator[Contents]:
+    """Open the backup to export, with the backups it depends on, and apply --log to it.
 
     The user selects the backup by name or with --at. If neither is given and --resume is set, it is
     the backup that the interrupted export was reading.
@@ -51,25 +57,60 @@ def open_chain_contents(
             f"unexpected argument {names[1]!a}: export reads one backup at a time; specify one NAME"
         )
     name = names[0] if names else None
-    if name is not None and at is not None:
+    if name is not None and at is not None and log_backup.log_url is None:
         raise UsageError("NAME and --at cannot be used together; specify only one")
     if backups.storage is None:
         raise UsageError(
             "no source to export: specify --storage (such as local:///backups) or --db (such as "
             "/var/lib/tikv)"
         )
-    if request.resume and name is None and at is None:
-        name = destination.unfinished_export_source()
     cipher = encryption.cipher()
-    return chain_contents(
-        backups.spec(cipher),
-        name,
-        at,
-        request,
-        store_id=backups.store_id,
-        cipher=cipher,
-        is_cancelled=is_cancelled,
-    )
+    spec = backups.spec(cipher)
+    with contextlib.ExitStack() as stack:
+        if log_backup.log_url is not None:
+            from bkctl.repository.replay.backup import Indexes, ReplayRequest, select_keys
+
+            if request.resume:
+                name, at = _resumed_point(destination, name, at)
+            select = select_keys(request.tables)
+            wanted = ReplayRequest(
+                spec, name, at, backups.store_id, cipher, select, Indexes.IGNORE, request.work_dir
+            )
+            wanted = structs.replace(wanted, check=partial(_check_stop, stop))
+            advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
+            replay = stack.enter_context(
+                replayed(log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice)
+            )
+            spec, name, at = replay.storage, replay.name, None
+        elif request.resume and name is None and at is None:
+            name = destination.unfinished_export_source()
+        yield stack.enter_context(
+            chain_contents(
+                spec,
+                name,
+                at,
+                request,
+                store_id=backups.store_id,
+                cipher=cipher,
+                is_cancelled=stop.is_asked,
+            )
+        )
+
+
+def _resumed_point(
+    destination: Destination, name: str | None, at: int | None
+) -> tuple[str | None, int | None]:
+    """Return the base backup and the time to export; by default, the interrupted export's."""
+    saved = destination.saved_settings()
+    chain, end_ts = saved.get("backups"), saved.get("end_ts")
+    if name is None and isinstance(chain, list) and len(chain) > 1:
+        name = str(chain[-2])
+    return name, end_ts if at is None and isinstance(end_ts, int) else at
+
+
+def _check_stop(stop: Stop) -> None:
+    if stop.is_asked():
+        raise CancelledError(stop.signum, "no rows were exported by this run")
 
 
 def stores_to_read(

@@ -114,11 +114,17 @@ class IntoTidb(OptionGroup, frozen=True):
 
 
 def into_tidb(
-    request: ClusterRequest, address: str, tidb: IntoTidb, as_json: bool, *, dry_run: bool
+    request: ClusterRequest,
+    address: str,
+    tidb: IntoTidb,
+    as_json: bool,
+    *,
+    dry_run: bool,
+    empty_indexes: frozenset[tuple[int, int]] = frozenset(),
 ) -> int:
     """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
 
-    With `dry_run`, the restore is only planned.
+    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`.
     """
     from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
 
@@ -134,7 +140,7 @@ def into_tidb(
                 f"--tidb restores entire tables and does not support {name}; remove {name}"
             )
     server = SqlServer.at(address, tidb.tidb_user, tidb.password(), tidb.tidb_ca)
-    tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()))
+    tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()), empty_indexes)
     if dry_run:
         result = plan_tables(tables)
     else:

@@ -8,7 +8,7 @@ that is new, and therefore complete without a base backup, from one that the bas
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,6 +19,9 @@ from bkctl.repository.backup_dir.schema_entries import ddl_jobs, schema_entries
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.tidb.tablecodec import table_prefix
+
+if TYPE_CHECKING:
+    from bkctl.tidb.schema.meta_reader import TableInfo
 
 _SHOWN_NAMES = 4
 _H = TypeVar("_H", bound=Hashable)
@@ -200,11 +203,15 @@ def _read_tables(backup_dir: BackupDir, databases: set[str]) -> Iterator[ScopedT
             encoded, database = schema.db, read_database(schema.db)
             databases.add(database.name)
         if schema.table:
-            table = read_table(database, schema.table)
-            partition_ids = table.physical_ids[1:]
-            yield ScopedTable(
-                database.name, database.id, table.name, table.id, partition_ids, database.is_system
-            )
+            yield scoped_table(read_table(database, schema.table))
+
+
+def scoped_table(table: TableInfo) -> ScopedTable:
+    """Return the names and IDs of a table."""
+    database, partition_ids = table.database, table.physical_ids[1:]
+    return ScopedTable(
+        database.name, database.id, table.name, table.id, partition_ids, database.is_system
+    )
 
 
 def _read_ddl_effects(backup_dir: BackupDir, start_ts: int) -> DdlEffects:

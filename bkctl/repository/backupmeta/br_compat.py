@@ -19,6 +19,9 @@ _READERS = {
     NONE: "older layout",
 }
 _OWN_WRITER = "bkctl "
+REPLAYED = f"{_OWN_WRITER}log replay"
+REPLAYED_TABLES = f"{REPLAYED} of tables"
+"""The `br_version` of the temporary backup that continues br's backup of tables with a log."""
 _READS_BARE_DATABASES = "6.1"
 _HAS_RESTORE_TXN = "7.1"
 

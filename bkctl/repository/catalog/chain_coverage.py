@@ -26,7 +26,7 @@ from bkctl.repository.backup_dir.recovery_point import (
 )
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backup_dir.table_scope import TableScope, keys_of_ids, read_table_scope
-from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
+from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_tables
 from bkctl.repository.backupmeta.key_set import (
     ALL_KEYS,
     NO_KEYS,
@@ -136,6 +136,10 @@ def link_of(
             tables = TableScope()
         if tables is not None:
             return _link_of_tables(name, meta, tables)
+    if meta.br_version == REPLAYED_TABLES and report is not None:
+        own, missing = report.covered or (), report.uncovered
+        keys = KeySet.of([*(each.keys for each in own), *(each.keys for each in missing)])
+        return ChainLink(name, own, keys, missing, is_of_tables=True)
     requested = ALL_KEYS if window is None else KeySet.of([window])
     start_ts = meta.start_version
     if report is not None and report.covered is not None:

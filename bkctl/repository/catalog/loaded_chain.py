@@ -61,9 +61,13 @@ class LoadedChain:
         """Which keys the backup chain can restore, and from which backup each is read."""
         return chain_coverage(self.links)
 
+    def summary(self, backup: LoadedBackup) -> BackupSummary:
+        """Return what the repository's catalog knows about one backup of the chain."""
+        return self._summaries.get(backup.name) or summarize(self._storage, backup.backup_dir)
+
     def _read_link(self, backup: LoadedBackup) -> ChainLink:
-        summary = self._summaries.get(backup.name) or summarize(self._storage, backup.backup_dir)
-        return link_of(backup.backup_dir, backup.meta, backup.report, summary.facts.window)
+        window = self.summary(backup).facts.window
+        return link_of(backup.backup_dir, backup.meta, backup.report, window)
 
 
 def load_backup(backup_dir: BackupDir) -> LoadedBackup:

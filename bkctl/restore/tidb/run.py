@@ -65,11 +65,13 @@ class TablesRequest(Struct, frozen=True):
     - `into`: the backup to restore, and the target cluster.
     - `sql`: the cluster's TiDB server.
     - `renames`: any new table names.
+    - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
     """
 
     into: ClusterRequest
     sql: SqlServer
     renames: Renames
+    empty_indexes: frozenset[tuple[int, int]] = frozenset()
 
 
 class RestoredTable(Struct, frozen=True):
@@ -354,8 +356,10 @@ class _TableRestore:
         for each in self._tables.with_rows:
             created, name = self._created[each.new_name], quoted(*self._tables.temporary_name(each))
             try:
-                for index in indexes_to_rebuild(each.table, created):
-                    self._tables.rebuild_index(each, index)
+                unmoved = indexes_to_rebuild(each.table, created)
+                for index in each.table.indexes:
+                    if index in unmoved or (each.table.id, index.id) in self._request.empty_indexes:
+                        self._tables.rebuild_index(each, index)
                 problem = self._tables.problem_with(each, self._sizes[each.new_name].rows)
                 if not problem and not each.table.temp_table_type:
                     wanted[each.new_name] = with_ids_in_use(self._sql, name, each.table)

@@ -58,6 +58,21 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
     return result
 
 
+def stored_counters(document: Mapping[str, object]) -> dict[bytes, int]:
+    """Return the counters, by kind, from which `with_counters` makes this definition."""
+    fields = {ROW_ID: "auto_inc_id", RANDOM_ID: "auto_rand_id"}
+    if document.get("sequence") is not None:
+        fields = {SEQUENCE_VALUE: "auto_inc_id"}
+    elif _has_separate_counters(document):
+        fields |= {ROW_ID: "auto_inc_id_extra", INCREMENT_ID: "auto_inc_id"}
+    values = {kind: document.get(name) for kind, name in fields.items()}
+    return {
+        kind: MAX_SIGNED if value == -MAX_SIGNED - 1 else value - 1
+        for kind, value in values.items()
+        if isinstance(value, int)
+    }
+
+
 def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
     """Adapt a table definition so that `br restore` keeps an AUTO_INCREMENT value of 2^63 or more.
 

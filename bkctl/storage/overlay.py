@@ -1,0 +1,48 @@
+"""Show a local directory as one more top-level directory of a storage, without writing to it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from bkctl.storage.base import ObjectInfo, RandomReader, Storage
+from bkctl.storage.local import LocalStorage
+from bkctl.storage.wrapping import WrappedStorage
+
+
+class OverlayStorage(WrappedStorage):
+    """A view for reading, in which `folder` appears under its base name.
+
+    A listing of the root omits the objects in `folder`. The root can be a backup itself, and they
+    are not part of that backup.
+    """
+
+    def __init__(self, inner: Storage, folder: Path) -> None:
+        super().__init__(inner)
+        self._name, self._local = folder.name, LocalStorage(folder.parent)
+
+    def _holder(self, name: str) -> Storage:
+        return self._local if name.partition("/")[0] == self._name else self._inner
+
+    def stat(self, name: str) -> ObjectInfo | None:
+        return self._holder(name).stat(name)
+
+    def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
+        return self._holder(prefix).list(prefix, after)
+
+    def list_folders(self, prefix: str = "") -> tuple[str, ...]:
+        found = self._holder(prefix).list_folders(prefix)
+        return found if prefix else tuple(sorted({*found, self._name}))
+
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        return self._holder(name).read(name, limit)
+
+    def open(self, name: str) -> RandomReader:
+        return self._holder(name).open(name)
+
+    def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
+        return self._holder(name).open_end(name, length, size)
+
+    def close(self) -> None:
+        self._local.close()
+        super().close()
