@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import structs
-from typer.main import get_current_context
+from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.config_file import value_origin
@@ -73,13 +73,9 @@ class HistorySources(OptionGroup, frozen=True):
 def open_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
     """Yield the history of (`start_ts`, `end_ts`] from the source that the options select.
 
-    An `end_ts` of None means the newest time that the source has.
+    An `end_ts` of None means the newest time that the source has. Any other must not be before
+    `start_ts`.
     """
-    if end_ts is not None and end_ts < start_ts:
-        raise UsageError(
-            f"the time range starts at {format_ts(start_ts)}, after its end at "
-            f"{format_ts(end_ts)}; specify an earlier start or a later end"
-        )
     sources = _without_overridden(sources)
     opened: contextlib.AbstractContextManager[History]
     if sources.db:
