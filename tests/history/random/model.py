@@ -1,0 +1,132 @@
+"""States what `changes` must list and what `undo` must leave. It imports nothing from bkctl.
+
+- A time range is reverted as one net change, and a value that is as before is never a conflict.
+- A column conflicts if a later transaction changed it, or if one locked the row, wrote it without
+  a change, or deleted it. The other changed columns are reverted.
+- An ON UPDATE CURRENT_TIMESTAMP column that was written later keeps its value without a conflict.
+- An inserted row conflicts with any later write, and a deleted row with any later insert.
+- `--overwrite` reverts conflicts too. A row that needs a unique value in use is always left alone.
+- A row is left alone if a value that the undo replaces changes after the history was read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from tests.history.random.generator import Rows, Writes
+from tests.history.random.tables import Handle, Row, Table, Value
+
+LATER_WRITE, OVERWRITTEN, RACE, UNIQUE = KINDS = "later write", "overwritten", "race", "unique"
+
+
+@dataclass(frozen=True)
+class Conflict:
+    """A conflicting row before the accident, after it and now, and the columns to be listed."""
+
+    handle: Handle
+    kind: str
+    images: tuple[Row | None, ...] = ()
+    columns: frozenset[int] = frozenset()
+
+
+@dataclass
+class Undo:
+    """The rows that an undo writes, and its conflicts."""
+
+    writes: Writes = field(default_factory=dict)
+    conflicts: list[Conflict] = field(default_factory=list)
+
+
+def rows_after(history: Sequence[Writes]) -> Rows:
+    """Return the table after some transactions."""
+    newest = {handle: row for writes in history for handle, row in writes.items()}
+    return {handle: row for handle, row in newest.items() if row is not None}
+
+
+def changes(history: Sequence[Writes], number: int) -> Iterator[tuple[str, Row | None, Row | None]]:
+    """Yield the operation and both images of each row that one transaction changed."""
+    rows = rows_after(history[:number])
+    for handle, after in history[number].items():
+        if (before := rows.get(handle)) != after:
+            yield "update" if before and after else "insert" if after else "delete", before, after
+
+
+def undo(
+    table: Table, history: Sequence[Writes], accident: range, race: Writes, *, overwrite: bool
+) -> Undo:
+    """Revert the transactions `accident`. `race` commits after the history has been read."""
+    old, new = rows_after(history[: accident.start]), rows_after(history[: accident.stop])
+    seen, live = rows_after(history), rows_after([*history, race])
+    result, pending = Undo(), {}
+    for handle in sorted(old.keys() | new.keys()):
+        before, after, now = old.get(handle), new.get(handle), seen.get(handle)
+        if before in (after, now):
+            continue
+        later = [writes[handle] for writes in history[accident.stop :] if handle in writes]
+        wanted, columns = _revert(table, before, [after, *later], overwrite)
+        if columns:
+            kind = OVERWRITTEN if overwrite else LATER_WRITE
+            result.conflicts.append(Conflict(handle, kind, (before, after, now), columns))
+        if wanted != now:
+            is_conflict, wanted = _after_race(table, now, live.get(handle), wanted)
+            if is_conflict:
+                result.conflicts.append(Conflict(handle, RACE))
+            elif wanted != live.get(handle):
+                pending[handle] = wanted
+    while ready := [key for key, row in pending.items() if _fits(table, live, key, row)]:
+        result.writes[ready[0]] = pending.pop(ready[0])
+        live = rows_after([live, result.writes])
+    result.conflicts += (Conflict(handle, UNIQUE) for handle in pending)
+    return result
+
+
+def _revert(
+    table: Table, before: Row | None, versions: list[Row | None], overwrite: bool
+) -> tuple[Row | None, frozenset[int]]:
+    """Return the wanted row and its conflicting columns. `versions` starts with the accident's."""
+    after, now = versions[0], versions[-1]
+    everything = frozenset(range(len(table.columns)))
+    if before is None or after is None or now is None:
+        if len(versions) == 1:
+            return before, frozenset()
+        return before if overwrite else now, _different(before, after, everything)
+    written: set[int] = set()
+    for one, following in pairwise(versions):
+        written |= _different(one, following, everything) or everything
+    open_columns = _different(before, now, _different(before, after, everything))
+    kept = {n for n in written if table.columns[n].is_automatic}
+    conflicting = open_columns & written - kept
+    reverted = open_columns - (kept if overwrite else written)
+    return _mixed(now, before, reverted), conflicting
+
+
+def _after_race(
+    table: Table, seen: Row | None, live: Row | None, wanted: Row | None
+) -> tuple[bool, Row | None]:
+    """Return whether a racing write conflicts, and otherwise the row that is wanted after it."""
+    if live == seen:
+        return False, wanted
+    if seen is None or live is None or wanted is None:
+        return live != wanted, wanted
+    columns = _different(seen, wanted, frozenset(range(len(seen))))
+    essential = frozenset(n for n in columns if not table.columns[n].is_automatic) or columns
+    if _different(seen, live, essential):
+        return bool(_different(live, wanted, essential)), live
+    return False, _mixed(live, wanted, columns - _different(seen, live, columns))
+
+
+def _fits(table: Table, rows: Rows, handle: Handle, row: Row | None) -> bool:
+    others = (other for key, other in rows.items() if key != handle)
+    return row is None or not any(table.collide(row, other) for other in others)
+
+
+def _different(one: Row | None, other: Row | None, columns: frozenset[int]) -> frozenset[int]:
+    if one is None or other is None:
+        return columns
+    return frozenset(n for n in columns if one[n] != other[n])
+
+
+def _mixed(row: Row, source: Row, columns: frozenset[int]) -> tuple[Value, ...]:
+    return tuple(source[n] if n in columns else value for n, value in enumerate(row))
