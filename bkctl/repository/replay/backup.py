@@ -236,7 +236,7 @@ class _Replayer:
             (changed - uncertain, self._log.start_ts, self._log.end_ts),
             (uncertain, self._log.start_ts, 0),
         )
-        covered = [CoveredKeys(keys, *times) for own, *times in parts for keys in own.ranges]
+        covered = [CoveredKeys(keys, since, to) for own, since, to in parts for keys in own.ranges]
         uncovered = [UncoveredKeys(keys, 0, gap.reason) for gap in gaps for keys in gap.keys.ranges]
         if self._is_of_br:
             others = scope - in_full - changed - _keys_of(gaps)

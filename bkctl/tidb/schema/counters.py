@@ -69,7 +69,8 @@ def stored_counters(document: Mapping[str, object]) -> dict[bytes, int]:
     return {
         kind: MAX_SIGNED if value == -MAX_SIGNED - 1 else value - 1
         for kind, value in values.items()
-        if isinstance(value, int)
+        # 0 means that br recorded no counter, except for a sequence.
+        if isinstance(value, int) and (value or kind == SEQUENCE_VALUE)
     }
 
 
