@@ -69,6 +69,14 @@ def read_changes(
     `txn` limits them to the transaction with that start timestamp, and `key` to one row.
     """
     rows = changed_rows(history, table) if key is None else history.changed(key, key + b"\0")
+    first = table.definitions[0]
+    if history.is_net and (conversion := table.describe_conversion(first)):
+        raise UsageError(
+            f"table {first.info.full_name}: cannot compare the two backups, because {conversion} "
+            "between them; exclude the table with --filter, or add --log"
+        )
+    # Before an ID is public, its rows are copies that DDL such as REORGANIZE PARTITION makes.
+    public_since = 0 if history.is_net else first.since
     changes: list[Change] = []
     size = 0
     for row in rows:
@@ -77,7 +85,7 @@ def read_changes(
             after = version.value
             if version.is_lock or after == before:
                 continue
-            if txn is None or version.start_ts == txn:
+            if version.commit_ts >= public_since and (txn is None or version.start_ts == txn):
                 changes.append(Change(row.key, version.start_ts, version.commit_ts, before, after))
                 size += len(before or b"") + len(after or b"")
                 if len(changes) >= BATCH_ROWS or size >= BATCH_BYTES:

@@ -65,7 +65,7 @@ def _net_effects(history: History, tables: Sequence[PhysicalTable]) -> Iterator[
     for table in tables:
         first, last = table.definitions[0], table.definitions[-1]
         name = last.info.physical_names[table.id]
-        if not table.exists:
+        if table.until is not None:
             effect = f"({name} was dropped or truncated)"
         elif first.since > history.start_ts:
             effect = f"({name} was created or truncated)"

@@ -39,17 +39,29 @@ class Definition(Struct, frozen=True, dict=True, eq=False):
 class PhysicalTable(Struct):
     """The definitions under which a table ID or partition ID held rows, oldest first.
 
-    `exists` says whether the ID is still in use at the end of the history.
+    `until` is the time at which the ID went out of use, or None if it is in use at the end.
     """
 
     id: int
     definitions: list[Definition]
-    exists: bool = True
+    until: int | None = None
 
     def at(self, ts: int) -> Definition:
         """Return the definition at a timestamp, or the first one if the ID was not public yet."""
         found = bisect_right(self.definitions, ts, key=lambda each: each.since)
         return self.definitions[max(found - 1, 0)]
+
+    def describe_conversion(self, since: Definition) -> str:
+        """Return why the newest definition cannot decode rows of an older one, or "" if it can."""
+        *older, newest = self.definitions[self.definitions.index(since) :]
+        for each in older:
+            if each.info.id != newest.info.id:
+                return "its rows were exchanged with another table"
+            old, new = ({c.id: c.name.text for c in one.model.columns} for one in (each, newest))
+            # A change of type that rewrites the values replaces the column's ID.
+            if (gone := old.keys() - new.keys()) and new.keys() - old.keys():
+                return f"its column {old[min(gone)]} was replaced or converted to another type"
+        return ""
 
     def matches(self, wanted: TableFilter | None) -> bool:
         """Return whether any of the table's names is selected; by default, user tables are."""
@@ -82,7 +94,7 @@ def physical_tables(history: History) -> list[PhysicalTable]:
         for id in _row_ids(table):
             physical = found.setdefault(id, PhysicalTable(id, []))
             physical.definitions.append(Definition(ts, table))
-            physical.exists = True
+            physical.until = None
 
     for table in listed_tables:
         define(history.start_ts, table)
@@ -91,12 +103,12 @@ def physical_tables(history: History) -> list[PhysicalTable]:
         changed = list(group)
         for event in changed:
             for id in _row_ids(current.pop(event.ids)) if event.ids in current else ():
-                found[id].exists = False
+                found[id].until = ts
         for event in changed:
             if event.table is not None:
                 define(ts, event.table)
     for physical in found.values():
-        physical.exists &= physical.definitions[-1].info.database.id not in dropped
+        physical.until = physical.until or dropped.get(physical.definitions[-1].info.database.id)
     return [found[id] for id in sorted(found)]
 
 
@@ -106,12 +118,12 @@ def _row_ids(table: TableInfo) -> list[int]:
 
 def _read_meta_changes(
     history: History, databases: dict[int, DatabaseInfo]
-) -> tuple[list[_Event], set[int]]:
-    """Return the changes of table definitions in time order, and the IDs of dropped databases.
+) -> tuple[list[_Event], dict[int, int]]:
+    """Return the changes of table definitions in time order, and when databases were dropped.
 
     New databases are added to `databases`.
     """
-    dropped: set[int] = set()
+    dropped: dict[int, int] = {}
     changes: list[tuple[int, int, int, bytes | None]] = []
     for each in history.changed(SCHEMAS, SCHEMAS_END):
         name, field = split_hash_key(each.key)
@@ -120,7 +132,7 @@ def _read_meta_changes(
             id = int(field.removeprefix(b"DB:"))
             databases.update((id, read_database(one.value)) for one in versions if one.value)
             if versions[-1].value is None:
-                dropped.add(id)
+                dropped[id] = versions[-1].commit_ts
         elif field.startswith(b"Table:"):
             ids = int(name.removeprefix(b"DB:")), int(field.removeprefix(b"Table:"))
             changes += ((version.commit_ts, *ids, version.value) for version in versions)

@@ -104,7 +104,7 @@ class _Side:
 
 
 class _NetHistory:
-    is_net = True
+    is_net, lacks_imports = True, False
 
     def __init__(self, old: _Side, new: _Side, old_values: ChainValues) -> None:
         self._old, self._new, self._old_values = old, new, old_values

@@ -82,7 +82,7 @@ class _LogHistory:
                 f"backup {self._chain.backups[-1]} may lack writes from before the log's start at "
                 f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
             )
-        if self._has_imports():
+        if self.lacks_imports:
             notes.append(
                 "IMPORT INTO ran during the log backup. A log does not have imported rows: they "
                 "are not listed, and a later update of such a row is shown as an insert"
@@ -143,7 +143,8 @@ class _LogHistory:
             "other tables with --filter"
         )
 
-    def _has_imports(self) -> bool:
+    @cached_property
+    def lacks_imports(self) -> bool:
         jobs = (each for each in self._schemas[1] if each.full_name == "mysql.tidb_import_jobs")
         return any(
             self._log.has_keys(self._replay_start, self.end_ts, rows.prefix, rows.end)

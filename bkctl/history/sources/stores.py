@@ -38,7 +38,7 @@ _LOCK_PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 class StoreHistory:
     """The versions that TiKV stores have in the time range (`start_ts`, `end_ts`]."""
 
-    is_net = False
+    is_net = lacks_imports = False
 
     def __init__(
         self,

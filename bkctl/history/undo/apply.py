@@ -114,6 +114,8 @@ class Applier:
                 replace(each, current=current[n] if found else None)
                 for n, each in enumerate(step.values)
             ]
+            if step.counted_as:
+                counts[step.counted_as] -= 1
             self._plan.add_conflict(Conflict(step.table, step.row, reason, values))
         self._finish([id])
 

@@ -23,6 +23,9 @@ def describe_difference(sql: SqlClient, table: PhysicalTable) -> str:
         )
     columns = sql.rows(f"SELECT column_name FROM information_schema.columns {_WHERE}", *name)
     known = {each.name.folded for each in model.columns if not each.hidden}
-    if missing := known - {str(column).lower() for (column,) in columns}:
-        return f"its column {min(missing)} no longer exists; add --pd to read the newest definition"
+    if different := known ^ {str(column).lower() for (column,) in columns}:
+        return (
+            f"its column {min(different)} was added or removed after the source's end; add --pd to "
+            "read the newest definition"
+        )
     return ""

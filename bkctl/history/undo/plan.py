@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from bkctl.errors import UsageError
 from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows, select_tables
 from bkctl.history.model import History, KeyHistory
-from bkctl.history.schemas import Definition, PhysicalTable, physical_tables
+from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo.decide import Row, decide
 from bkctl.history.undo.statements import TableStatements
 from bkctl.history.undo.steps import Conflict, Plan
@@ -32,6 +33,24 @@ class _Affected(Struct, frozen=True, gc=False):
     images: list[bytes | None]
 
 
+class _PossibleMoves:
+    """Notices deletes and inserts of one table, which may be the two halves of a key change."""
+
+    def __init__(self) -> None:
+        self._kinds: set[bool] = set()
+        self._has_later_write = False
+
+    def add(self, rows: Iterable[_Affected]) -> None:
+        for before, after, *later in (row.images for row in rows):
+            if before is None or after is None:
+                self._kinds.add(before is None)
+                self._has_later_write |= any(image != after for image in later)
+
+    @property
+    def were_written_again(self) -> bool:
+        return len(self._kinds) == 2 and self._has_later_write
+
+
 def plan_undo(
     history: History,
     wanted: TableFilter | None,
@@ -44,18 +63,33 @@ def plan_undo(
     `check_live` returns why the running TiDB's table differs from its newest known definition.
     """
     tables = physical_tables(history)
-    by_table = sorted(select_tables(tables, wanted), key=lambda each: each.definitions[-1].info.id)
-    for _, group in groupby(by_table, lambda table: table.definitions[-1].info.id):
-        parts = list(group)
-        name = parts[0].definitions[-1].info.full_name
+    # TRUNCATE and PARTITION BY replace a table by another one of the same name.
+    by_name: dict[str, list[PhysicalTable]] = {}
+    for table in select_tables(tables, wanted):
+        by_name.setdefault(table.definitions[-1].info.full_name, []).append(table)
+    for name, parts in by_name.items():
         # A row can move between partitions, so a table is reverted entirely or not at all.
         reasons = (_find_obstacle(history, part, request, check_live) for part in parts)
         if reason := next(filter(None, reasons), ""):
             plan.left_out[name] = reason
             continue
+        moves = _PossibleMoves()
         for part in parts:
             for batch in _batches(_affected_rows(changed_rows(history, part), request)):
                 _plan_rows(TableStatements(part), batch, request, plan)
+                moves.add(batch)
+        if moves.were_written_again:
+            plan.notes.append(
+                f"table {name}: the change both deleted and inserted rows, and some of them were "
+                "written again. If it changed primary keys or moved rows between partitions, check "
+                "those rows: the delete and the insert are reverted independently"
+            )
+    if history.lacks_imports and plan.total("delete"):
+        raise UsageError(
+            "cannot undo from this log backup: IMPORT INTO ran after the base backup, and an "
+            "updated imported row would be deleted as if it had been inserted. Use a backup that "
+            "was taken after the import, or use only --pd or --db"
+        )
     plan.notes += _foreign_key_notes(tables, plan)
 
 
@@ -115,6 +149,10 @@ def _plan_rows(
             )
         if decision.wanted != current:
             step = sql.step(row.key, where, after, current, decision.wanted)
+            if decision.reason:
+                step = replace(
+                    step, counted_as="overwritten" if request.overwrites else "conflicts"
+                )
             plan.add(step)
             counts[step.action.name.lower()] += 1
         elif not decision.reason:
@@ -128,30 +166,22 @@ def _find_obstacle(
     check_live: Callable[[PhysicalTable], str],
 ) -> str:
     """Return why the changed rows of a table cannot be reverted, or "" if they can."""
-    first, newest = table.definitions[0], table.definitions[-1]
-    reasons = {each: _compare(each, newest) for each in table.definitions}
-    general = "" if table.exists else "it was dropped, truncated or repartitioned since"
-    general = general or check_live(table)
-    if not general and not any(reasons.values()) and first.since <= history.start_ts:
+    first = table.definitions[0]
+    is_original = first.since <= history.start_ts
+    if table.until is None:
+        general = check_live(table)
+    else:
+        general = "it was dropped, truncated or repartitioned"
+        if request.txn is None and is_original and table.until <= request.end_ts:
+            return f"{general} in this time range, and undo does not revert DDL"
+    reasons = {each: table.describe_conversion(each) for each in table.definitions}
+    if not general and not any(reasons.values()) and is_original:
         return ""
     for row in _affected_rows(changed_rows(history, table), request):
         if row.commit_ts < first.since and not history.is_net:
             return "DDL copied its rows to a new partition or table in this time range"
         if reason := general or reasons[first if history.is_net else table.at(row.commit_ts)]:
             return reason
-    return ""
-
-
-def _compare(then: Definition, now: Definition) -> str:
-    """Return why rows of the definition `then` cannot be read with the definition `now`."""
-    if then is now:
-        return ""
-    if then.info.id != now.info.id:
-        return "its rows were exchanged with another table since"
-    old, new = ({each.id: each.name.text for each in one.model.columns} for one in (then, now))
-    # A change of type that rewrites the values replaces the column's ID.
-    if (gone := old.keys() - new.keys()) and new.keys() - old.keys():
-        return f"its column {old[min(gone)]} was replaced or converted to another type since"
     return ""
 
 

@@ -55,6 +55,7 @@ class Step(Struct, frozen=True, array_like=True):
     - `statement`: changes the row only if it has the expected values.
     - `reverted`: a condition that holds if the row has the wanted values; empty for a delete.
     - `values`: the columns that the statement writes, for reporting a conflict.
+    - `counted_as`: how the plan has counted a conflict in this row, if it has one.
     """
 
     action: Action
@@ -64,6 +65,7 @@ class Step(Struct, frozen=True, array_like=True):
     statement: str
     reverted: str
     values: Sequence[Values]
+    counted_as: str = ""
 
 
 class Plan:

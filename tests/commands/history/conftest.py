@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.tidb.made import column, name_of, number, row_key, row_v2
+from tests.tidb.made import column, name_of, number, partitioned, row_key, row_v2
 from tests.tidb.stores import opened
 
 HOSTILE = "it's \\ 100%s\n-- é"
@@ -54,5 +54,23 @@ def shop(tmp_path_factory):
         first, second = converted["cols"]
         alter(converted, cols=[first, second | {"id": 3}])
         end = tidb.mark()
+        partitions = {"partition": partitioned([900])}
+        parted = tidb.create_table("shop", "parted", **partitions)
+        commit("parted", {"id": 900}, {1: {2: b"x"}})
+        before_reorganize = tidb.mark()
+        commit("backfill", {"id": 901}, {1: {2: b"x"}})
+        alter(parted, partition=partitioned([901]))
+        reorganize = before_reorganize, tidb.mark()
+        added = tidb.create_table("shop", "added")
+        commit("two rows", added, {1: {2: b"x"}, 2: {2: b"y"}})
+        commit("move", added, {1: None, 11: {2: b"x"}})
+        commit("after move", added, {11: None})
+        late = tidb.create_table("shop", "late")
+        commit("before a conversion", late, {1: {2: b"x"}})
+        for id in (3, 4):
+            alter(late, cols=[*late["cols"], column(id, "extra") | {"offset": 2}])
+        del ids["backfill"]
     name = orders["cols"][1]["name"]["O"]
-    return SimpleNamespace(db=("--db", path), start=start, end=end, ids=ids, column=name)
+    return SimpleNamespace(
+        db=("--db", path), start=start, end=end, reorganize=reorganize, ids=ids, column=name
+    )

@@ -48,7 +48,14 @@ def test_time_range_is_reverted_as_one_change(shop):
     assert [counts[name] for name in ("delete", "update", "insert", "conflicts")] == [1, 29, 1, 0]
 
 
-@pytest.mark.parametrize(("name", "cause"), [("dropped", "dropped"), ("converted", "another type")])
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("dropped", "dropped"),
+        ("converted", "another type"),
+        ("before a conversion", "another type"),
+    ],
+)
 def test_table_that_ddl_has_rewritten_is_left_out(shop, name, cause):
     outcome = undo(shop, name, "--json")
     assert (outcome.code, outcome.document["statements"]) == (8, [])
@@ -73,3 +80,21 @@ def test_configuration_file_cannot_apply(shop, tmp_path):
     (tmp_path / "bkctl.toml").write_text("[undo]\napply = true\n")
     outcome = undo(shop, "accident", "--config", tmp_path / "bkctl.toml")
     assert (outcome.code, "only on the command line" in outcome.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("source", ["store", "backups"])
+def test_rows_that_ddl_moved_to_a_new_partition_are_not_deleted(shop, tmp_path, source):
+    options = shop.db
+    if source == "backups":
+        options = ("--storage", tmp_path)
+        for ts in shop.reorganize:
+            assert bkctl("backup", *shop.db, *options, "--end-ts", ts, "--jobs", 1).code == 0
+    start, end = shop.reorganize
+    outcome = bkctl("undo", *options, "--start-ts", start, "--end-ts", end, "--json")
+    assert (outcome.code, outcome.document["statements"]) == (8, [])
+    assert "does not revert DDL" in outcome.document["left_out"][0]["reason"]
+
+
+def test_key_change_with_a_later_write_causes_a_warning(shop):
+    assert "reverted independently" in undo(shop, "move").stderr
+    assert "reverted independently" not in undo(shop, "accident").stderr
