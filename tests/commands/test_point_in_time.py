@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import zstandard
 
+from bkctl.errors import StorageError
+from bkctl.export.sources.from_chain import ChainContents
 from examples.make_store import END_TS, MID_TS, row_key
 from tests.restore.rows import rows_of
 from tests.support.br.log_writer import LogWriter
@@ -54,6 +56,21 @@ def test_restore_and_update(own_chain: Path, log: Path, tmp_path: Path) -> None:
     # This needs the same files from each replay, as --resume does.
     assert "up to date" in bkctl(*command).stdout
     assert sorted(own_chain.rglob("*")) == before
+
+
+def test_a_resumed_export_keeps_its_time(
+    sample_chain: Path, log: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise StorageError("the disk is full")
+
+    command = ("export", "--storage", sample_chain, "--log", log, "--to", tmp_path / "rows")
+    with monkeypatch.context() as patch:
+        patch.setattr(ChainContents, "run", fail)
+        assert bkctl(*command, "--at", END_TS + 25, "--jobs", 1).code == 1
+    outcome = bkctl(*command, "--resume", "--jobs", 1, "--json")
+    assert outcome.code == 0, outcome.stderr
+    assert outcome.document["backups"][-1] == f"log-{END_TS + 25}"
 
 
 def test_the_log_is_applied_from_the_recovery_point(own_chain: Path, log: Path) -> None:
