@@ -144,3 +144,15 @@ def test_an_ingested_index_is_refused_by_name(truth, tmp_path: Path) -> None:
     assert outcome.code == 3
     assert f"index `{index}` of table" in outcome.stderr
     assert bkctl("scan", *_real_source(), "--start-key", f"{table}_r").code == 0
+
+
+def test_a_configured_log_is_not_applied(sample_chain: Path, log: Path, tmp_path: Path) -> None:
+    (tmp_path / "bkctl.toml").write_text(f'log = "{log}"\n')
+    options = ("--storage", sample_chain, "--config", tmp_path / "bkctl.toml")
+    assert bkctl("get", NEW.hex(), *options, env={"BKCTL_LOG": str(log)}).code == 1
+    assert bkctl("get", NEW.hex(), *options, "--log", log).code == 0
+
+
+def test_an_export_into_the_log_is_refused(sample_chain: Path, log: Path) -> None:
+    outcome = bkctl("export", "--storage", sample_chain, "--log", log, "--to", log / "v1" / "out")
+    assert (outcome.code, (log / "v1" / "out").exists()) == (2, False)

@@ -43,6 +43,15 @@ def option(*names: str, **settings: Any) -> Any:
     return typer.Option(*names, envvar=variable, show_envvar=False, **settings)
 
 
+def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
+    """Return an option's value only if it was given on the command line.
+
+    A value from an environment variable or the configuration file is replaced with None.
+    """
+    source = ctx.get_parameter_source(param.name or "")
+    return value if source is not None and source.name == "COMMANDLINE" else None
+
+
 class FromClock(int):
     """A TSO derived from this machine's clock, because the user wrote `now` or a relative time."""
 

@@ -21,13 +21,13 @@ _EVERYDAY = {
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
     "export": "--storage --db --topology --to --format --filter --at --file-size --compression "
-    "--resume --dry-run --jobs",
+    "--log --resume --dry-run --jobs",
     "merge": "--storage --name --resume --dry-run --jobs",
     "ranges": "--topology --db --region-map --start-ts --end-ts --filter --start-key "
     "--end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
-    "restore": "--storage --at --to --update --pd --as-new --tidb --rename --filter --start-key "
-    "--end-key --dry-run",
+    "restore": "--storage --at --log --to --update --pd --as-new --tidb --rename --filter "
+    "--start-key --end-key --dry-run",
     "undo": "--txn --start-ts --end-ts --filter --tidb --apply --overwrite --pd --storage --log",
     "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",
 }

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.framework.declare import only_if_given
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.restore.to_cluster import only_if_given
 from bkctl.errors import UsageError, missing_library
 from bkctl.ui.reports.changes import describe_ddl, print_transactions, print_transactions_json
 from bkctl.ui.terminal import log
@@ -151,6 +151,8 @@ def _check_destination(to: str, sources: HistorySources) -> StorageSpec:
     from bkctl.storage.url import open_storage
 
     spec = parse_storage_option(to)
+    if sources.log.log_url is not None:
+        check_destination.check_apart_from_log(spec, sources.log.spec())
     if sources.db:
         stores = (each.path for each in sources.access.openings(sources.db))
         check_destination.check_apart_from_stores(spec, stores)

@@ -7,9 +7,8 @@ from typing import Annotated
 import typer
 
 from bkctl.codec.tso import MAX_TSO, format_ts
-from bkctl.commands.framework.declare import parse_ts
+from bkctl.commands.framework.declare import only_if_given, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.restore.to_cluster import only_if_given
 from bkctl.errors import UsageError
 from bkctl.ui.terminal import redaction
 

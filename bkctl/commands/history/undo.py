@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.tso import format_ts, parse_timestamp
+from bkctl.commands.framework.declare import only_if_given
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
-from bkctl.commands.restore.to_cluster import only_if_given
 from bkctl.errors import ClusterError, UsageError
 from bkctl.tikv.sql import SqlClient, SqlError
 from bkctl.ui.progress.periodic import PERIOD_SECONDS

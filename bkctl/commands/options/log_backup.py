@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.commands.framework.declare import option, required
+import typer
+
+from bkctl.commands.framework.declare import only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.errors import UsageError
@@ -25,9 +27,18 @@ class LogOptions(OptionGroup, frozen=True):
     The --log option, which locates a br log backup, and the keys that decrypt it.
     """
 
+    # A configured log would silently turn the restore of a named backup into one of a later time.
     log_url: Annotated[
         str | None,
-        option("--log", metavar="URL", help="URL of a log backup, as given to br log start."),
+        typer.Option(
+            "--log",
+            metavar="URL",
+            callback=only_if_given,
+            help=(
+                "URL of a log backup, as given to br log start. This option is read only from the "
+                "command line."
+            ),
+        ),
     ] = None
     log_crypter_method: Annotated[
         str | None,
@@ -66,8 +77,9 @@ class LogOptions(OptionGroup, frozen=True):
     ] = None
 
     def spec(self) -> StorageSpec:
-        """Parse the --log URL. Raise UsageError if it is missing or invalid."""
-        return parse_storage_option(required("--log", self.log_url))
+        """Parse the --log URL. Raise UsageError if it is invalid."""
+        assert self.log_url is not None
+        return parse_storage_option(self.log_url)
 
     def keys(self) -> LogKeys:
         """Return the keys that the options specify. Raise UsageError if one is invalid."""

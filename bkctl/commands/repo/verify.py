@@ -267,14 +267,12 @@ def _targets(
 ) -> tuple[bool, bool]:
     """Return whether to verify the repository's backups, and whether to verify the log at --log.
 
-    If the command line names only one of the two, a configured URL of the other is ignored.
+    If the command line names only the log, a configured repository is ignored.
     """
     if log_backup.log_url is None:
         return True, False
     names_backups = asks_for_backups or bool(backups.storage and not value_origin(ctx, "storage"))
-    if not value_origin(ctx, "log_url"):
-        return names_backups, True
-    return names_backups or backups.storage is not None, not names_backups
+    return names_backups, True
 
 
 def _with_tables(found: Verification) -> Verification:

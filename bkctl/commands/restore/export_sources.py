@@ -68,8 +68,10 @@ def open_chain_contents(
     spec = backups.spec(cipher)
     with contextlib.ExitStack() as stack:
         if log_backup.log_url is not None:
+            from bkctl.export.output.check_destination import check_apart_from_log
             from bkctl.repository.replay.backup import Indexes, ReplayRequest, select_keys
 
+            check_apart_from_log(request.to, log_backup.spec())
             if request.resume:
                 name, at = _resumed_point(destination, name, at)
             select = select_keys(request.tables)

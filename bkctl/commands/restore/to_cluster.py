@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.framework.declare import ProgressMode, option
+from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.restore.overwrite import AsNew
@@ -32,15 +32,6 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 _MAX_SHOWN = 50
-
-
-def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
-    """Return an option's value only if it was given on the command line.
-
-    A value from an environment variable or the configuration file is replaced with None.
-    """
-    source = ctx.get_parameter_source(param.name or "")
-    return value if source is not None and source.name == "COMMANDLINE" else None
 
 
 # Environment variables and configuration files name the PD of the cluster being backed up. They

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.framework.declare import option
+from bkctl.commands.framework.declare import only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
-from bkctl.commands.restore.to_cluster import only_if_given, record_restore_result
+from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts

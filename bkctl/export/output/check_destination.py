@@ -78,5 +78,12 @@ def check_apart_from_backups(to: StorageSpec, backups: StorageSpec, storage: Sto
         )
 
 
+def check_apart_from_log(to: StorageSpec, log: StorageSpec) -> None:
+    """Raise UsageError if the output directory `to` is inside the log backup at `log`."""
+    is_same_storage = (to.scheme, to.bucket) == (log.scheme, log.bucket)
+    if is_same_storage and PurePosixPath(_path(to)).is_relative_to(_path(log)):
+        raise UsageError(f"--to {to}: cannot write into the log backup; specify another location")
+
+
 def _path(spec: StorageSpec) -> str:
     return os.path.realpath(spec.path) if spec.scheme == "local" else f"/{spec.prefix}"

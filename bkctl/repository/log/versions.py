@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
 from bkctl.mvcc.format.write import LOCK, PUT, parse_write
 from bkctl.repository.log.part_reader import Records
@@ -25,6 +25,8 @@ from bkctl.repository.log.part_reader import Records
 _INVERT = bytes(range(255, -1, -1))
 _LENGTH = struct.Struct(">I")
 _TS = struct.Struct(">Q")
+# No long value is empty.
+_AMBIGUOUS = b""
 
 
 class LogVersion(Struct, frozen=True, gc=False):
@@ -67,7 +69,8 @@ def sortable(
 def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
     """Yield the versions in the sorted results of `sortable`, without duplicates.
 
-    Raise CorruptionError if a record is invalid or a value is missing.
+    Raise CorruptionError if a record is invalid or a value is missing, and UsageError if a
+    transaction has logged different values for one key.
     """
     length_of, ts_at = _LENGTH.unpack, _TS.unpack_from
     encoded_key, raw_key, last_ts = b"", b"", -1
@@ -83,7 +86,9 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                     long_values = {}
             ts, at = ts_at(entry, key_size)[0], key_size + TS_SIZE
             if not entry[at]:
-                long_values[ts] = entry[at + 1 : -4]
+                long_value = entry[at + 1 : -4]
+                if long_values.setdefault(ts, long_value) != long_value:
+                    long_values[ts] = _AMBIGUOUS
                 continue
             if ts == last_ts:
                 continue
@@ -105,5 +110,11 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                     raise CorruptionError(
                         f"the value of key {raw_key.hex().upper()}, committed at {ts} "
                         f"({format_ts(ts)}), is missing"
+                    )
+                elif value == _AMBIGUOUS:
+                    raise UsageError(
+                        f"cannot read key {raw_key.hex().upper()} from the log backup: the bulk DML "
+                        f"that committed at {ts} ({format_ts(ts)}) wrote it twice, and the log does "
+                        "not say which value is the last. Use a later backup as the base"
                     )
             yield LogVersion(raw_key, ts, record.start_ts, record.write_type, value)

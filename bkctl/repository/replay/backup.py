@@ -204,6 +204,14 @@ class _Replayer:
     def _unknown(self, table: TableInfo) -> KeySet:
         return keys_of_ids(table.physical_ids) - self._in_base - self._new
 
+    def _older_than_base(self, table: TableInfo) -> KeySet:
+        """Return the keys that a table has taken over from one that the base does not have."""
+        if self._is_of_br:
+            return self._unknown(table) - self._base.coverage.scope
+        absent = [id for id in table.physical_ids if not keys_of_ids([id]) & self._in_base]
+        is_in_base = len(absent) < len(table.physical_ids)
+        return keys_of_ids(absent if is_in_base else ()) - self._new
+
     def write(self, folder: Path) -> Replay:
         """Create the backup in the new directory `folder`."""
         request, base = self._request, self._base
@@ -267,14 +275,13 @@ class _Replayer:
         yield from self._finder.imports()
         if self._request.indexes is not Indexes.IGNORE:
             yield from self._finder.indexes()
-        if self._is_of_br:
-            for table in self._tables:
-                if unknown := self._unknown(table) - self._base.coverage.scope:
-                    yield Gap(
-                        unknown,
-                        f"{describe_tables([scoped_table(table)])} has rows from before the base "
-                        f"backup {self._base.backups[-1]} that are not in that backup",
-                    )
+        for table in self._tables:
+            if unknown := self._older_than_base(table):
+                yield Gap(
+                    unknown,
+                    f"{describe_tables([scoped_table(table)])} has rows from before the base "
+                    f"backup {self._base.backups[-1]} that are not in that backup",
+                )
         unlogged = (selected & self._in_base) - _LOGGED_KEYS
         for keys in unlogged.ranges:
             if next(self._base.pairs(keys.start_key, keys.end_key), None):

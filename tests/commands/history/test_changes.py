@@ -52,7 +52,7 @@ def test_files_have_the_same_changes_as_stdout(shop, tmp_path):
     rows = [row for table in tables for row in table.to_pylist()]
     assert sorted((row["key"], row["start_ts"], row["op"]) for row in rows) == expected
     assert [row["after.extra"] for row in rows if "after.extra" in row] == [b"\xff"]
-    (deleted,) = (row for row in rows if row["op"] == "delete")
+    (deleted,) = (row for row in rows if row["start_ts"] == shop.ids["delete"])
     assert (deleted["before.id"], deleted["after.id"]) == (2, None)
 
     again = bkctl("changes", *shop.db, "--txn", 1, "--format", "csv", "--to", tmp_path / "new")

@@ -88,7 +88,9 @@ def test_rows_that_ddl_moved_to_a_new_partition_are_not_deleted(shop, tmp_path, 
     if source == "backups":
         options = ("--storage", tmp_path)
         for ts in shop.reorganize:
-            assert bkctl("backup", *shop.db, *options, "--end-ts", ts, "--jobs", 1).code == 0
+            assert (
+                bkctl("backup", *shop.db, *options, "--end-ts", ts, "--name", f"at-{ts}").code == 0
+            )
     start, end = shop.reorganize
     outcome = bkctl("undo", *options, "--start-ts", start, "--end-ts", end, "--json")
     assert (outcome.code, outcome.document["statements"]) == (8, [])

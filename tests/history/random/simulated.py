@@ -41,7 +41,7 @@ class _Client(SqlClient):
 
 
 class _History:
-    is_net, notes = False, ()
+    is_net, lacks_imports, notes = False, False, ()
 
     def __init__(self, infos, versions, start_ts, end_ts):
         self._infos, self._versions, self.start_ts, self.end_ts = infos, versions, start_ts, end_ts

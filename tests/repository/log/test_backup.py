@@ -168,3 +168,11 @@ def test_times_outside_a_truncated_log_are_refused_with_its_range(tmp_path):
     (tmp_path / "v1/migrations").mkdir()
     (tmp_path / "v1/migrations/BASE").write_bytes(Migration(truncated_to=15).SerializeToString())
     assert open_log(LocalStorage(tmp_path)).range.start_ts == 15
+
+
+def test_two_values_of_one_transaction_are_refused(tmp_path: Path) -> None:
+    log = LogWriter(tmp_path, 10)
+    log.put(ROW, b"z" * 300, 11, 12)
+    log.record("default", ROW, 11, LONG)
+    with pytest.raises(UsageError, match="wrote it twice"):
+        read(log.finish(20))
