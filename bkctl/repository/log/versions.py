@@ -113,8 +113,8 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                     )
                 elif value == _AMBIGUOUS:
                     raise UsageError(
-                        f"cannot read key {raw_key.hex().upper()} from the log backup: the bulk DML "
-                        f"that committed at {ts} ({format_ts(ts)}) wrote it twice, and the log does "
-                        "not say which value is the last. Use a later backup as the base"
+                        f"cannot read key {raw_key.hex().upper()} from the log backup: the bulk "
+                        f"DML that committed at {ts} ({format_ts(ts)}) wrote it twice, and the log "
+                        "does not say which value is the last. Use a later backup as the base"
                     )
             yield LogVersion(raw_key, ts, record.start_ts, record.write_type, value)

@@ -55,4 +55,6 @@ def test_the_command_line_chooses_between_configured_locations(tmp_path):
     command = "verify", "--config", config, "--json"
     assert bkctl(*command, "--log", log, "--level", "deep").document["name"] == "log"
     assert bkctl(*command, "--storage", full, "--level", "size").document["name"] == "full"
-    assert [each["name"] for each in bkctl(*command, "--level", "size").document] == ["full", "log"]
+    assert bkctl(*command, "--level", "size").document["name"] == "full"
+    both = bkctl(*command, "--storage", full, "--log", log, "--level", "size").document
+    assert [each["name"] for each in both] == ["full", "log"]
