@@ -44,7 +44,7 @@ class Writer:
             sql.run(
                 f"CREATE TABLE {table} (id INT PRIMARY KEY, balance INT, visits INT, KEY (balance))"
             )
-            sql.run(f"SPLIT TABLE {table} BETWEEN (0) AND ({ROWS}) REGIONS 4")
+            sql.run(f"SPLIT TABLE {table} BY (500), (1000), (1500)")
             sql.insert(table, [(id, *row) for id, row in self.rows.items()])
 
     def __enter__(self):
