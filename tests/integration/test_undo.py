@@ -133,12 +133,12 @@ def test_accident_is_found_and_undone(cluster, origin, accident):
     conflicts = {int(each["row"].split()[-1]) for each in result["conflicts"]}
     assert overwritten <= conflicts <= {id for kind, id in writer.written if kind != "other column"}
     with cluster.sql() as sql:
-        rows = sql.run(f"SELECT * FROM {table}")
+        rows = sql.run(f"SELECT * FROM {table} ORDER BY id")
         assert {int(row[0]): (int(row[1]), int(row[2])) for row in rows} == writer.rows
         sql.run(f"ADMIN CHECK TABLE {table}")
         (again,) = json.loads(run_bkctl(*apply, exit_code=8).stdout)["tables"]
         assert again["delete"] == again["update"] == again["insert"] == 0
-        assert sql.run(f"SELECT * FROM {table}") == rows
+        assert sql.run(f"SELECT * FROM {table} ORDER BY id") == rows
 
 
 def test_undo_does_not_cascade(cluster):
