@@ -56,6 +56,7 @@ def plan_undo(
         for part in parts:
             for batch in _batches(_affected_rows(changed_rows(history, part), request)):
                 _plan_rows(TableStatements(part), batch, request, plan)
+    plan.order_moves()
     plan.notes += _foreign_key_notes(tables, plan)
 
 
@@ -115,7 +116,10 @@ def _plan_rows(
             )
         if decision.wanted != current:
             step = sql.step(row.key, where, after, current, decision.wanted)
-            plan.add(step)
+            if move := sql.move(current, decision.wanted):
+                plan.add_move(step, move)
+            else:
+                plan.add(step)
             counts[step.action.name.lower()] += 1
         elif not decision.reason:
             counts["already_reverted"] += 1

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.literals import exact_value, literals
-from bkctl.history.undo.steps import Action, Step, Values
+from bkctl.history.undo.literals import NULL, exact_value, literals
+from bkctl.history.undo.steps import Action, Move, Step, Values
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.tablecodec import RECORD_SIZE
@@ -28,6 +29,12 @@ class TableStatements:
         self._names = [quoted(each.name.text) for each in self._columns]
         self._exact = [exact_value(each) for each in self._columns]
         self.automatic = {n for n, each in enumerate(self._columns) if each.has(ON_UPDATE_NOW)}
+        places = {each.name.folded: n for n, each in enumerate(self._columns)}
+        self._unique = [
+            [places[each.name.folded] for each in index.columns if each.name.folded in places]
+            for index in self._model.index_info or ()
+            if index.is_unique
+        ]
         self._source = quoted(info.database.name, info.name)
         # Row IDs are not unique across partitions after EXCHANGE PARTITION.
         for partition in info.partitions:
@@ -81,6 +88,20 @@ class TableStatements:
         reverted = "" if wanted is None else self._having("TRUE", wanted, self._checked(columns))
         described = self.describe(columns, wanted, after, current)
         return Step(action, self.name, self._source, where, statement, reverted, described)
+
+    def move(self, current: Row | None, wanted: Row | None) -> Move | None:
+        """Return how an update changes the first unique index that it changes, if there is one."""
+        if current is None or wanted is None:
+            return None
+        for columns in self._unique:
+            if any(current[n] != wanted[n] for n in columns):
+                return Move(self._digest(current, columns), self._digest(wanted, columns))
+        return None
+
+    def _digest(self, row: Row, columns: Sequence[int]) -> bytes | None:
+        values = [row[n] for n in columns]
+        text = repr((self.name, columns, values))
+        return None if NULL in values else blake2b(text.encode(), digest_size=16).digest()
 
     def _update(self, where: str, current: Row, wanted: Row, columns: Sequence[int]) -> str:
         checked, names = self._checked(columns), self._names

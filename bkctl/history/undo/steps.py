@@ -19,6 +19,16 @@ SESSION_SETTINGS = (
 """The statements that must precede those of an undo. No foreign key cascades after them."""
 
 _PAGE_STEPS, _PAGE_BYTES = 200, 2 << 20
+# Each move follows the one that frees its value. Moves that wait for each other come last.
+_ORDERED_MOVES = """
+    WITH RECURSIVE chain (id, frees) AS (
+        SELECT rowid, frees FROM moves AS own
+        WHERE NOT EXISTS (SELECT 1 FROM moves WHERE frees = own.takes)
+        UNION SELECT moves.rowid, moves.frees FROM chain JOIN moves ON takes = chain.frees
+    )
+    SELECT step FROM chain CROSS JOIN moves ON moves.rowid = id
+    UNION ALL SELECT step FROM moves WHERE rowid NOT IN (SELECT id FROM chain)
+"""
 
 
 class Action(IntEnum):
@@ -66,13 +76,22 @@ class Step(Struct, frozen=True, array_like=True):
     values: Sequence[Values]
 
 
+class Move(Struct, frozen=True):
+    """Digests of the unique values that an update frees and takes; None for a value with NULL."""
+
+    frees: bytes | None
+    takes: bytes | None
+
+
 class Plan:
     """The statements that have not run yet, the conflicts, and row counts by table and outcome."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         database.executescript(
-            "CREATE TABLE steps (id INTEGER PRIMARY KEY, step); CREATE TABLE conflicts (conflict)"
+            "CREATE TABLE steps (id INTEGER PRIMARY KEY, step); CREATE TABLE conflicts (conflict);"
+            "CREATE TABLE moves (frees, takes, step);"
+            "CREATE INDEX freed ON moves (frees); CREATE INDEX taken ON moves (takes)"
         )
         self._added = 0
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
@@ -85,6 +104,17 @@ class Plan:
         self._added += 1
         id = step.action << 56 | self._added
         self._database.execute("INSERT INTO steps VALUES (?, ?)", (id, _ENCODER.encode(step)))
+
+    def add_move(self, step: Step, move: Move) -> None:
+        """Keep an update of a unique value until `order_moves` adds it."""
+        row = move.frees, move.takes, _ENCODER.encode(step)
+        self._database.execute("INSERT INTO moves VALUES (?, ?, ?)", row)
+
+    def order_moves(self) -> None:
+        """Add the updates of unique values, in an order in which each finds its value free."""
+        for (stored,) in self._database.execute(_ORDERED_MOVES):
+            self.add(_STEP.decode(stored))
+        self._database.execute("DELETE FROM moves")
 
     def add_conflict(self, conflict: Conflict) -> None:
         """Add and count a conflict."""

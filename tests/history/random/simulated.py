@@ -158,13 +158,19 @@ def _table_info(id: int, table: Table):
     ]
     primary = made.index(1, "PRIMARY") | {"is_primary": True, "idx_cols": parts}
     is_common = _has_common_handle(table)
+    indexes = [
+        made.index(n + 2, each.name)
+        | {"is_unique": True, "idx_cols": [{"name": made.name_of(each.name), "offset": n}]}
+        for n, each in enumerate(table.columns)
+        if each.is_unique
+    ]
     document = made.table_info(
         id,
         table.name,
         cols=[_column_info(n, each) for n, each in enumerate(table.columns, 1)],
         pk_is_handle=bool(table.key) and not is_common,
         is_common_handle=is_common,
-        index_info=[primary] if is_common else None,
+        index_info=[primary, *indexes] if is_common else indexes,
     )
     return read_table(DatabaseInfo(1, DATABASE, {}), json.dumps(document).encode())
 
