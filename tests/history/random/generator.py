@@ -9,7 +9,7 @@ import random
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from tests.history.random.tables import Handle, Row, Table, Value
+from tests.history.random.tables import Handle, Row, Table, Value, caseless
 
 Rows = dict[Handle, Row]
 Writes = dict[Handle, Row | None]
@@ -52,6 +52,10 @@ class Generator:
         if self._rng.random() < 0.2:
             actions.append(self._delete_all)
         return self._transaction(actions, self._rng.randint(1, 4))
+
+    def racing(self) -> Transaction:
+        """Return an ordinary transaction, or one with changes that a collation may not see."""
+        return self.ordinary() if self._rng.random() < 0.6 else self._transaction([self._recase], 3)
 
     def _transaction(self, actions, count: int) -> Transaction:
         self._open, existing = Transaction(), set(self._rows)
@@ -106,6 +110,18 @@ class Generator:
     def _rewrite(self) -> None:
         handle, n = self._any_row(), self._rng.choice(self._assignable())
         self._assign(handle, {n: self._rows[handle][n]})
+
+    def _recase(self) -> None:
+        """Change only the case or the trailing spaces of a value."""
+        handle = self._any_row()
+        similar = [
+            {n: other}
+            for n, value in enumerate(self._rows[handle])
+            for other in self._table.columns[n].values
+            if value and other and value != other and caseless(value) == caseless(other)
+        ]
+        if similar:
+            self._assign(handle, self._rng.choice(similar))
 
     def _restore(self) -> None:
         """Repair a column or a deleted row by hand."""

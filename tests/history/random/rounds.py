@@ -119,7 +119,7 @@ class Round:
     def _check_undo(
         self, selection: int | tuple[int, int], accident: range, *, has_race: bool
     ) -> Counter[str]:
-        race = self._make(Generator.ordinary if has_race else lambda _: Transaction())
+        race = self._make(Generator.racing if has_race else lambda _: Transaction())
         expected = {
             table: model.undo(table, each, accident, race[table].writes, overwrite=self._overwrite)
             for table, each in self._histories.items()

@@ -96,7 +96,7 @@ def _padded(value: bytes) -> bytes:
     return value.rstrip(b" ")
 
 
-def _caseless(value: bytes) -> bytes:
+def caseless(value: bytes) -> bytes:
     return value.rstrip(b" ").lower()
 
 
@@ -153,7 +153,7 @@ _SMALL = ("-1", "0", "1", "2", "3", "4")
 _ID = _column("id", "BIGINT", "number", *_SMALL, is_key=True)
 _COUNT = _column("n", "INT", "number", "1", "2", "3", None)
 _RANK = _column("rank", "INT UNIQUE", "number", *"123456", None, is_unique=True)
-_NAME = _column("name", f"VARCHAR(9) {_CI}", "text", *_NAMES, fold=_caseless)
+_NAME = _column("name", f"VARCHAR(9) {_CI}", "text", *_NAMES, fold=caseless)
 _LOGIN = replace(_NAME, type=f"{_NAME.type} UNIQUE", values=(*_NAME.values, None), is_unique=True)
 _UPDATED = _column(
     "updated",
