@@ -90,7 +90,7 @@ def plan_undo(
             "updated imported row would be deleted as if it had been inserted. Use a backup that "
             "was taken after the import, or use only --pd or --db"
         )
-    plan.order_moves()
+    plan.order_handovers()
     plan.notes += _foreign_key_notes(tables, plan)
 
 
@@ -154,8 +154,8 @@ def _plan_rows(
                 step = replace(
                     step, counted_as="overwritten" if request.overwrites else "conflicts"
                 )
-            if move := sql.move(current, decision.wanted):
-                plan.add_move(step, move)
+            if handover := sql.handover(current, decision.wanted):
+                plan.add_handover(step, handover)
             else:
                 plan.add(step)
             counts[step.action.name.lower()] += 1

@@ -9,7 +9,7 @@ from bkctl.history.changes import decoding
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.literals import NULL, exact_value, literals
-from bkctl.history.undo.steps import Action, Move, Step, Values
+from bkctl.history.undo.steps import Action, Handover, Step, Values
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.tablecodec import RECORD_SIZE
@@ -89,13 +89,13 @@ class TableStatements:
         described = self.describe(columns, wanted, after, current)
         return Step(action, self.name, self._source, where, statement, reverted, described)
 
-    def move(self, current: Row | None, wanted: Row | None) -> Move | None:
+    def handover(self, current: Row | None, wanted: Row | None) -> Handover | None:
         """Return how an update changes the first unique index that it changes, if there is one."""
         if current is None or wanted is None:
             return None
         for columns in self._unique:
             if any(current[n] != wanted[n] for n in columns):
-                return Move(self._digest(current, columns), self._digest(wanted, columns))
+                return Handover(self._digest(current, columns), self._digest(wanted, columns))
         return None
 
     def _digest(self, row: Row, columns: Sequence[int]) -> bytes | None:

@@ -19,15 +19,16 @@ SESSION_SETTINGS = (
 """The statements that must precede those of an undo. No foreign key cascades after them."""
 
 _PAGE_STEPS, _PAGE_BYTES = 200, 2 << 20
-# Each move follows the one that frees its value. Moves that wait for each other come last.
-_ORDERED_MOVES = """
+# Each handover follows the one that frees its value. Those that wait for each other come last.
+_ORDERED_HANDOVERS = """
     WITH RECURSIVE chain (id, frees) AS (
-        SELECT rowid, frees FROM moves AS own
-        WHERE NOT EXISTS (SELECT 1 FROM moves WHERE frees = own.takes)
-        UNION SELECT moves.rowid, moves.frees FROM chain JOIN moves ON takes = chain.frees
+        SELECT rowid, frees FROM handovers AS own
+        WHERE NOT EXISTS (SELECT 1 FROM handovers WHERE frees = own.takes)
+        UNION SELECT handovers.rowid, handovers.frees
+        FROM chain JOIN handovers ON takes = chain.frees
     )
-    SELECT step FROM chain CROSS JOIN moves ON moves.rowid = id
-    UNION ALL SELECT step FROM moves WHERE rowid NOT IN (SELECT id FROM chain)
+    SELECT step FROM chain CROSS JOIN handovers ON handovers.rowid = id
+    UNION ALL SELECT step FROM handovers WHERE rowid NOT IN (SELECT id FROM chain)
 """
 
 
@@ -78,7 +79,7 @@ class Step(Struct, frozen=True, array_like=True):
     counted_as: str = ""
 
 
-class Move(Struct, frozen=True):
+class Handover(Struct, frozen=True):
     """Digests of the unique values that an update frees and takes; None for a value with NULL."""
 
     frees: bytes | None
@@ -92,8 +93,8 @@ class Plan:
         self._database = database
         database.executescript(
             "CREATE TABLE steps (id INTEGER PRIMARY KEY, step); CREATE TABLE conflicts (conflict);"
-            "CREATE TABLE moves (frees, takes, step);"
-            "CREATE INDEX freed ON moves (frees); CREATE INDEX taken ON moves (takes)"
+            "CREATE TABLE handovers (frees, takes, step);"
+            "CREATE INDEX freed ON handovers (frees); CREATE INDEX taken ON handovers (takes)"
         )
         self._added = 0
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
@@ -107,16 +108,16 @@ class Plan:
         id = step.action << 56 | self._added
         self._database.execute("INSERT INTO steps VALUES (?, ?)", (id, _ENCODER.encode(step)))
 
-    def add_move(self, step: Step, move: Move) -> None:
-        """Keep an update of a unique value until `order_moves` adds it."""
-        row = move.frees, move.takes, _ENCODER.encode(step)
-        self._database.execute("INSERT INTO moves VALUES (?, ?, ?)", row)
+    def add_handover(self, step: Step, handover: Handover) -> None:
+        """Keep an update of a unique value until `order_handovers` adds it."""
+        row = handover.frees, handover.takes, _ENCODER.encode(step)
+        self._database.execute("INSERT INTO handovers VALUES (?, ?, ?)", row)
 
-    def order_moves(self) -> None:
+    def order_handovers(self) -> None:
         """Add the updates of unique values, in an order in which each finds its value free."""
-        for (stored,) in self._database.execute(_ORDERED_MOVES):
+        for (stored,) in self._database.execute(_ORDERED_HANDOVERS):
             self.add(_STEP.decode(stored))
-        self._database.execute("DELETE FROM moves")
+        self._database.execute("DELETE FROM handovers")
 
     def add_conflict(self, conflict: Conflict) -> None:
         """Add and count a conflict."""
