@@ -90,6 +90,7 @@ def plan_undo(
             "updated imported row would be deleted as if it had been inserted. Use a backup that "
             "was taken after the import, or use only --pd or --db"
         )
+    plan.order_handovers()
     plan.notes += _foreign_key_notes(tables, plan)
 
 
@@ -153,7 +154,10 @@ def _plan_rows(
                 step = replace(
                     step, counted_as="overwritten" if request.overwrites else "conflicts"
                 )
-            plan.add(step)
+            if handover := sql.handover(current, decision.wanted):
+                plan.add_handover(step, handover)
+            else:
+                plan.add(step)
             counts[step.action.name.lower()] += 1
         elif not decision.reason:
             counts["already_reverted"] += 1
