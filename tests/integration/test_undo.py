@@ -153,9 +153,10 @@ def test_undo_does_not_cascade(cluster):
         sql.run("INSERT INTO shop.parent VALUES (1)")
         txn = json.loads(sql.run("SELECT @@tidb_last_txn_info")[0][0])["start_ts"]
         sql.run("INSERT INTO shop.child VALUES (1, 1)")
-        done = run_bkctl(
-            "undo", "--pd", cluster.pd, "--txn", txn, "--tidb", cluster.tidb, "--apply"
-        )
+        apply = ("undo", "--pd", cluster.pd, "--txn", txn, "--tidb", cluster.tidb, "--apply")
+        # The foreign key check has locked the parent.
+        assert "was locked" in run_bkctl(*apply, exit_code=8).stdout
+        done = run_bkctl(*apply, "--overwrite")
         assert "from shop.child to shop.parent" in done.stderr
         assert sql.run("SELECT * FROM shop.parent") == []
         assert sql.run("SELECT * FROM shop.child") == [(b"1", b"1")]

@@ -7,7 +7,10 @@ before.COLUMN…, after.COLUMN…            the row's images; NULL where the ro
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, lru_cache
+from itertools import compress, repeat
 
 import msgspec
 import numpy as np
@@ -26,7 +29,6 @@ from bkctl.tidb.values.table_decoder import ColumnCells, data_columns
 _TEXT = FieldType(15, 0, -1, 0, "utf8mb4")
 _TIMESTAMP = FieldType(LONGLONG, UNSIGNED, -1, 0)
 _HEAD = {"table": _TEXT, "op": _TEXT, "start_ts": _TIMESTAMP, "commit_ts": _TIMESTAMP, "key": _TEXT}
-_Image = dict[str, object] | None
 
 
 class _Line(Struct, gc=False):
@@ -35,41 +37,52 @@ class _Line(Struct, gc=False):
     start_ts: str
     commit_ts: str
     key: str
-    before: _Image
-    after: _Image
+    before: object
+    after: object
 
 
 def json_lines(batch: ChangeBatch) -> bytes:
     """Return one line of JSON for each change."""
-    name, changes = batch.definition.info.full_name, batch.changes
-    befores = _json_images(batch, [each.before for each in changes])
-    afters = _json_images(batch, [each.after for each in changes])
-    lines = [
-        _Line(
-            name,
-            each.operation,
-            str(each.start_ts),
-            str(each.commit_ts),
-            each.key.hex().upper(),
-            None if each.before is None else next(befores),
-            None if each.after is None else next(afters),
-        )
-        for each in changes
-    ]
+    changes = batch.changes
+    keys = [each.key for each in changes]
+    # Converting a timestamp to text is slow, and most rows of a batch share theirs.
+    text = cache(str)
+    lines = map(
+        _Line,
+        repeat(batch.definition.info.full_name),
+        [each.operation for each in changes],
+        map(text, [each.start_ts for each in changes]),
+        map(text, [each.commit_ts for each in changes]),
+        map(str.upper, map(bytes.hex, keys)),
+        _json_images(batch.definition, keys, [each.before for each in changes]),
+        _json_images(batch.definition, keys, [each.after for each in changes]),
+    )
     return msgspec.json.Encoder().encode_lines(lines)
 
 
-def _json_images(batch: ChangeBatch, images: Sequence[bytes | None]) -> Iterator[dict[str, object]]:
-    """Yield the columns of each image that is not None."""
-    keys = [
-        each.key for each, image in zip(batch.changes, images, strict=True) if image is not None
-    ]
-    columns = data_columns(batch.definition.model)
-    names = [column.name.text for column in columns]
-    with decoding(batch.definition, keys, [each for each in images if each is not None]) as rows:
+def _json_images(
+    definition: Definition, keys: list[bytes], images: list[bytes | None]
+) -> Iterable[object]:
+    """Return a JSON object with the columns of each image, or None where there is no image."""
+    stored = [each for each in images if each is not None]
+    if not stored:
+        return images
+    columns = data_columns(definition.model)
+    with decoding(definition, list(compress(keys, images)), stored) as rows:
         values = [column_as_json(column, rows.cells(column)) for column in columns]
-    for _, *row in zip(keys, *values, strict=True):
-        yield dict(zip(names, row, strict=True))
+    make = _object_maker(tuple(column.name.text for column in columns))
+    found = map(make, *values) if values else repeat({})
+    return found if len(stored) == len(images) else [each and next(found) for each in images]
+
+
+@lru_cache(maxsize=64)
+def _object_maker(names: tuple[str, ...]) -> Callable[..., object]:
+    """Return a function that takes one value for each name, and returns a JSON object."""
+    if any(json.dumps(name, ensure_ascii=False)[1:-1] != name for name in names):
+        # A struct is several times faster, but its field names must not need escapes.
+        return lambda *values: dict(zip(names, values, strict=True))
+    renamed = {f"column{number}": name for number, name in enumerate(names)}
+    return msgspec.defstruct("Image", list(renamed), rename=renamed, gc=False)
 
 
 def flat_columns(definition: Definition) -> list[Column]:

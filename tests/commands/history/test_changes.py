@@ -7,6 +7,8 @@ import pytest
 
 from tests.commands.history.conftest import HOSTILE
 from tests.support.console import bkctl
+from tests.tidb.made import column
+from tests.tidb.stores import opened
 
 
 def changes(shop, *options):
@@ -91,3 +93,13 @@ def test_configured_backup_settings_do_not_select_changes(shop, tmp_path):
     assert changes(shop, "--config", config, "--end-ts", shop.end).stdout == (
         changes(shop, "--end-ts", shop.end).stdout
     )
+
+
+def test_column_name_that_needs_escapes(tmp_path):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        table = tidb.create_table("test", "t", cols=[column(1, "id", 515, 8), column(2, 'a"\\b')])
+        start = tidb.mark()
+        tidb.insert(table["id"], 1, b"x")
+    options = ("--db", tmp_path / "store", "--start-ts", start, "--format", "jsonl")
+    assert bkctl("changes", *options).document["after"] == {"id": "1", 'a"\\b': "x"}
