@@ -84,7 +84,6 @@ def history(release, tmp_path_factory):
         workload.prepare(source)
         with source.sql() as sql:
             _run_all(sql, _BEFORE_BASE)
-            sql.run("SET CONFIG tikv `log-backup.max-flush-interval` = '10s'")
             br(source, "log", "start", "--task-name", "test", "-s", f"local://{home}/log")
             with Transfers(source) as transfers:
                 stores = (*source.db_options, "--pd", source.pd)

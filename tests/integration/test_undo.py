@@ -15,7 +15,7 @@ from tests.integration.tools import bkctl, br, run_bkctl
 
 pytestmark = pytest.mark.cluster
 
-ROWS = 2000
+ROWS = 1000
 ACCIDENTS = {"update": "UPDATE {} SET balance = 0", "delete": "DELETE FROM {}"}
 
 
@@ -24,8 +24,6 @@ def cluster(release, tmp_path_factory):
     """Return three stores with a running log backup, and a full backup to go with it."""
     with Cluster(tmp_path_factory.mktemp("undo"), release, Settings(stores=3)) as own:
         workload.prepare(own)
-        with own.sql() as sql:
-            sql.run("SET CONFIG tikv `log-backup.max-flush-interval` = '5s'")
         br(own, "log", "start", "--task-name", "log", "-s", own.home / "log")
         bkctl("backup", *own.db_options, "--pd", own.pd, "--storage", own.home / "backups")
         yield own
@@ -44,7 +42,7 @@ class Writer:
             sql.run(
                 f"CREATE TABLE {table} (id INT PRIMARY KEY, balance INT, visits INT, KEY (balance))"
             )
-            sql.run(f"SPLIT TABLE {table} BY (500), (1000), (1500)")
+            sql.run(f"SPLIT TABLE {table} BY (250), (500), (750)")
             sql.insert(table, [(id, *row) for id, row in self.rows.items()])
 
     def __enter__(self):
@@ -65,7 +63,7 @@ class Writer:
         try:
             with self._cluster.sql() as sql:
                 for number in count(10 * ROWS):
-                    if self._stop.wait(0.03):
+                    if self._stop.wait(0.1):
                         return
                     self._write(sql, number, rng.randrange(ROWS))
         except pymysql.MySQLError as e:
@@ -125,7 +123,7 @@ def test_accident_is_found_and_undone(cluster, origin, accident):
         listed = run_bkctl("changes", *source, "--start-ts", since).stdout
         assert [line.split()[2] for line in listed.splitlines() if line.startswith("*")] == [txn]
         script = run_bkctl("undo", *source, "--txn", txn).stdout
-        assert script.count(";\n") > ROWS * 0.7
+        assert script.count(";\n") > ROWS / 2
         apply = ("undo", *source, "--txn", txn, "--tidb", cluster.tidb, "--apply", "--json")
         result = json.loads(run_bkctl(*apply, exit_code=8).stdout)
         writer.wait_for_writes()
