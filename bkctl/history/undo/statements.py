@@ -11,7 +11,7 @@ from bkctl.history.undo.decide import Row
 from bkctl.history.undo.literals import NULL, exact_value, literals
 from bkctl.history.undo.steps import Action, Handover, Step, Values
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
+from bkctl.tidb.schema.table_info import ON_UPDATE_NOW, Column
 from bkctl.tidb.tablecodec import RECORD_SIZE
 from bkctl.tidb.values.table_decoder import data_columns
 
@@ -47,10 +47,7 @@ class TableStatements:
             values = [literals(column, rows.cells(column)) for column in self._columns]
             if self._model.is_clustered:
                 parts = [
-                    [
-                        f"{quoted(each.name.text)} = {one}"
-                        for one in literals(each, rows.cells(each))
-                    ]
+                    [f"{_key_comparison(each)} {one}" for one in literals(each, rows.cells(each))]
                     for each in self._model.primary_columns
                 ]
                 conditions = [" AND ".join(row) for row in zip(*parts, strict=True)]
@@ -122,6 +119,16 @@ class TableStatements:
 
     def _having(self, where: str, row: Row, columns: Iterable[int]) -> str:
         return " AND ".join([where, *(f"{self._exact[n]} <=> {row[n]}" for n in columns)])
+
+
+def _key_comparison(column: Column) -> str:
+    """Return a key column and its operator.
+
+    With `=`, TiDB would put the constant in place of a text column in the rest of the condition,
+    so the exact comparison would miss a change of its trailing spaces.
+    """
+    name = quoted(column.name.text)
+    return f"{name} {'=' if exact_value(column) == name else '<=>'}"
 
 
 def _row_id(key: bytes) -> int:

@@ -22,7 +22,7 @@ def image(table: Table, shown: dict | None) -> Row | None:
 
 def handle(table: Table, condition: str) -> Handle:
     """Return the handle of the row that a conflict's SQL condition selects."""
-    found = dict(re.findall(rf"`?(\w+)`? = ({_LITERAL})", condition))
+    found = dict(re.findall(rf"`?(\w+)`? (?:=|<=>) ({_LITERAL})", condition))
     key = [table.columns[n] for n in table.key]
     return tuple(each.fold(_bytes(found[each.name])) for each in key) or (
         _bytes(found["_tidb_rowid"]),
