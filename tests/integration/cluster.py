@@ -198,7 +198,7 @@ class Cluster:
             coprocessor.region-split-size = "2MB"
             coprocessor.region-max-size = "3MB"
             gc.ratio-threshold = 0.9
-            log-backup.max-flush-interval = "5s"
+            log-backup.max-flush-interval = "10s"
             log-backup.min-ts-interval = "2s"
             raft-engine.enable = {json.dumps(settings.raft_engine)}
             raftdb.max-open-files = 256

@@ -158,3 +158,15 @@ def test_undo_does_not_cascade(cluster):
         assert "from shop.child to shop.parent" in done.stderr
         assert sql.run("SELECT * FROM shop.parent") == []
         assert sql.run("SELECT * FROM shop.child") == [(b"1", b"1")]
+
+
+def test_statement_notices_a_change_of_trailing_spaces_in_a_key(cluster):
+    with cluster.sql() as sql:
+        sql.run("CREATE TABLE shop.padded (k VARCHAR(9), PRIMARY KEY (k) CLUSTERED)")
+        sql.run("INSERT INTO shop.padded VALUES ('a')")
+        txn = json.loads(sql.run("SELECT @@tidb_last_txn_info")[0][0])["start_ts"]
+        (planned,) = bkctl("undo", "--pd", cluster.pd, "--txn", txn)["statements"]
+        assert "FullScan" not in str(sql.run(f"EXPLAIN {planned['sql']}"))
+        sql.run("UPDATE shop.padded SET k = 'a '")
+        sql.run(planned["sql"])
+        assert sql.run("SELECT k FROM shop.padded") == [(b"a ",)]
