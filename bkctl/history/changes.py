@@ -46,12 +46,21 @@ class ChangeBatch(Struct, frozen=True):
 def select_tables(
     tables: Sequence[PhysicalTable], wanted: TableFilter | None
 ) -> list[PhysicalTable]:
-    """Return the tables and partitions that a filter selects, or raise UsageError if none."""
+    """Return the tables and partitions that a filter selects.
+
+    Raise UsageError if there are none, or if the definition of one cannot be read.
+    """
     if not tables:
         raise UsageError("cannot list row changes: the source has no TiDB schemas")
     selected = [table for table in tables if table.matches(wanted)]
     if wanted is not None and not selected:
         raise UsageError("--filter: no table had a matching name in this time range")
+    for info in (each.info for table in selected for each in table.definitions):
+        if info.problem:
+            raise UsageError(
+                f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "
+                "table with --filter"
+            )
     return selected
 
 

@@ -66,7 +66,8 @@ class PhysicalTable(Struct):
     def matches(self, wanted: TableFilter | None) -> bool:
         """Return whether any of the table's names is selected; by default, user tables are."""
         if wanted is None:
-            return not self.definitions[-1].info.database.is_system
+            # All tables with an unreadable definition share the ID 0.
+            return not all(each.info.database.is_system for each in self.definitions)
         return any(each.info.matches(wanted) for each in self.definitions)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.tso import format_ts, parse_timestamp
-from bkctl.commands.framework.declare import only_if_given
+from bkctl.commands.framework.declare import FromClock, only_if_given
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.commands.options.output import Output
@@ -131,6 +131,11 @@ def _check_options(
         raise UsageError("--apply requires --tidb HOST:PORT, the server that runs the statements")
     if selection.txn is None and selection.end_ts is None:
         raise UsageError("specify --txn ID, or both --start-ts and --end-ts")
+    if apply and any(isinstance(ts, FromClock) for ts in (selection.start_ts, selection.end_ts)):
+        raise UsageError(
+            "--apply does not accept relative times, because they would select other commits than "
+            "in the review, or when the command is repeated; specify TSOs or RFC 3339 times"
+        )
 
 
 def _make_plan(

@@ -103,3 +103,16 @@ def test_column_name_that_needs_escapes(tmp_path):
         tidb.insert(table["id"], 1, b"x")
     options = ("--db", tmp_path / "store", "--start-ts", start, "--format", "jsonl")
     assert bkctl("changes", *options).document["after"] == {"id": "1", 'a"\\b': "x"}
+
+
+def test_table_with_an_unreadable_definition_is_not_silently_omitted(tmp_path):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        tidb.create_table("test", "good")
+        table = tidb.create_table("test", "bad", partition="unknown")
+        start = tidb.mark()
+        tidb.insert(table["id"], 1, b"x")
+    command = ("changes", "--db", tmp_path / "store", "--start-ts", start)
+    outcome = bkctl(*command)
+    assert (outcome.code, "table test.bad" in outcome.stderr) == (2, True)
+    assert bkctl(*command, "--filter", "test.good").code == 0

@@ -67,6 +67,7 @@ def test_table_that_ddl_has_rewritten_is_left_out(shop, name, cause):
     [
         (("--start-ts", 1), "both --start-ts and --end-ts"),
         (("--txn", 5, "--apply"), "--apply requires --tidb"),
+        (("--start-ts", "-9m", "--end-ts", "now", "--tidb", "127.0.0.1:1", "--apply"), "relative"),
         (("--txn", 5), "no such transaction"),
     ],
 )
