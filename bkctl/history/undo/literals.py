@@ -42,7 +42,7 @@ def bytes_literal(value: bytes, *, is_ascii_only: bool = False) -> str:
     try:
         return _text_literal(value.decode("ascii" if is_ascii_only else "utf-8"))
     except UnicodeDecodeError:
-        return f"x'{value.hex().upper()}'"
+        return _hex_literal(value)
 
 
 def _literals(column: Column, values: ByteStrings) -> list[str]:
@@ -62,14 +62,18 @@ def _literals(column: Column, values: ByteStrings) -> list[str]:
     if kind in kinds.NUMBERS:
         return [text.decode() for text in texts]
     if kind in kinds.TEXTS and column.type.charset == "binary":
-        return [f"x'{text.hex().upper()}'" for text in texts]
+        return list(map(_hex_literal, texts))
     is_ascii_only = holds_unchecked_bytes(column)
     return [bytes_literal(text, is_ascii_only=is_ascii_only) for text in texts]
 
 
+def _hex_literal(value: bytes) -> str:
+    return f"x'{value.hex()}'"
+
+
 def _text_literal(text: str) -> str:
     literal = string_literal(text)
-    return literal if literal.isprintable() else f"_utf8mb4 x'{text.encode().hex().upper()}'"
+    return literal if literal.isprintable() else f"_utf8mb4 {_hex_literal(text.encode())}"
 
 
 def _json_literal(row: int, stored: bytes) -> str:

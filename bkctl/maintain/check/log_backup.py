@@ -166,6 +166,6 @@ def _check_records(part: Part, records: Records) -> None:
         )
         if not is_within:
             raise CorruptionError(
-                f"the record {key.hex().upper()} is outside the keys or times that the metadata "
-                f"gives for the part at byte {info.range_offset}"
+                f"the record with key {key.hex().upper()} is outside the keys or times that the "
+                f"metadata gives for the part at byte {info.range_offset}"
             )
