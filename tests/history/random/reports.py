@@ -8,7 +8,7 @@ import struct
 
 from tests.history.random.tables import Column, Handle, Row, Table, Value
 
-_LITERAL = r"(?:_utf8mb4 )?x'[0-9A-F]*'|'(?:[^'\\]|\\.|'')*'|[-+.\de]+"
+_LITERAL = r"(?:_utf8mb4 )?x'[0-9a-f]*'|'(?:[^'\\]|\\.|'')*'|[-+.\de]+"
 _ESCAPES = {"0": "\0", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
 
 
