@@ -18,6 +18,11 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.store.datadir.store_ident import StoreIdent
 
+QUORUM_ADVICE = (
+    "include the missing stores with --topology (their hosts must be up), with bkctl backup --part "
+    "on each host, or with more --db; --allow-minority backs up only the available data"
+)
+
 
 class RecordSource(Protocol):
     """A local or remote store that provides its Region records."""
@@ -93,12 +98,7 @@ def cluster_regions(
             if not allow_minority:
                 refused[region_id] = Refusal(
                     NOT_LEADER,
-                    (
-                        f"{choice.lacking}: acknowledged writes may be missing; include the "
-                        "missing stores with --topology (their hosts must be up), with bkctl "
-                        "backup --part on each host, or with more --db; --allow-minority backs up "
-                        "only the available data"
-                    ),
+                    f"{choice.lacking}: acknowledged writes may be missing; {QUORUM_ADVICE}",
                 )
     region_map = RegionMap.build(regions, "store")
     kept = {region.id for region in region_map.regions}

@@ -178,7 +178,7 @@ def _make_plan(
     if sources.pd is None or history.end_ts < recently:
         plan.notes.append(
             f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
-            "if it left another value. With --pd, all later writes are seen"
+            "if it left another value. With --pd, alone or with --log, all later writes are seen"
         )
     if selection.txn is not None:
         return f"Undo of transaction {selection.txn}"

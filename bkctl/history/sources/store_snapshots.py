@@ -20,6 +20,7 @@ from bkctl.backup.plan.build_plan import plan_changes, plan_reads
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.worker.key_routes import Routes
+from bkctl.cluster.regions import QUORUM_ADVICE
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, RangesFailedError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
@@ -32,6 +33,9 @@ from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
+
+# A backup's advice names options that these commands do not have.
+_QUORUM_ADVICE = "add the missing stores with more --db, or read a running cluster with only --pd"
 
 
 class StoreSnapshots:
@@ -126,7 +130,8 @@ class StoreSnapshots:
     def _missing(self) -> Iterator[tuple[KeyRange, str, str]]:
         for failure in self.plan.refused:
             brange = failure.backup_range
-            yield KeyRange(brange.raw_start_key, brange.raw_end_key), failure.message, failure.kind
+            message = failure.message.replace(QUORUM_ADVICE, _QUORUM_ADVICE)
+            yield KeyRange(brange.raw_start_key, brange.raw_end_key), message, failure.kind
         for each in self.plan.cover.uncovered:
             yield each.keys, f"{each.reason}; specify all of the cluster's stores with --db", ""
 

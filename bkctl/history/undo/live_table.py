@@ -25,7 +25,7 @@ def describe_difference(sql: SqlClient, table: PhysicalTable) -> str:
     known = {each.name.folded for each in model.columns if not each.hidden}
     if different := known ^ {str(column).lower() for (column,) in columns}:
         return (
-            f"its column {min(different)} was added or removed after the source's end; add --pd to "
-            "read the newest definition"
+            f"its column {min(different)} was added or removed after the source's end; read the "
+            "cluster with --pd, alone or with --log"
         )
     return ""
