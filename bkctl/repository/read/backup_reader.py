@@ -1,4 +1,4 @@
-"""Read a key range from the SST files of a backup or a backup chain, one key at a time.
+"""Read a key range from the SST files of a backup or a backup chain, by key or in batches.
 
 A backup has one version of each key: a put or, in an incremental backup, possibly a delete. Its
 files of one column family do not overlap.
@@ -12,7 +12,8 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from msgspec import Struct
+import numpy as np
+from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
@@ -23,32 +24,20 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.file_batches import Records, decode_pairs
+from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, newest_pairs
 from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 _LEAST_END, _MOST_END = 64 << 10, 4 << 20
+# The uncompressed size of one backup's batch, and of the batches of all backups of a chain.
+_BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20
 
 _Pairs = Iterator[tuple[bytes, bytes]]
-
-
-class Version(Struct, frozen=True):
-    """The state of one key as recorded in a backup.
-
-    - `key`: the raw user key.
-    - `value`: the value, or None if the key was deleted or has expired.
-    - `commit_ts`: the commit TSO, or 0 if unknown.
-    - `has_expired`: the key's TTL had ended at the timestamp as of which the backup is read.
-    - `expiry`: the Unix time at which a RawKV key expires, or 0 for never.
-    """
-
-    key: bytes
-    value: bytes | None
-    commit_ts: int = 0
-    has_expired: bool = False
-    expiry: int = 0
 
 
 class Versions(Protocol):
@@ -59,6 +48,12 @@ class Versions(Protocol):
 
         An empty `end` is unbounded. `ahead` enables read-ahead, for scans. Raise CorruptionError if
         a file is corrupt, and StorageError if it cannot be read.
+        """
+
+    def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
+        """Yield the same versions, and raise the same errors, as `versions`, but in batches.
+
+        Each batch is decoded from about `plain_bytes` bytes of each column family, or fewer.
         """
 
 
@@ -88,11 +83,14 @@ class _Files:
 
         The file stays open until the exit stack `opened` is closed.
         """
+        return self.open(file, opened).entries(start, ahead=ahead)
+
+    def open(self, file: BackupFile, opened: contextlib.ExitStack) -> SstReader:
+        """Open a backup's SST file until the exit stack `opened` is closed."""
         # Prefetch the index (about 1/400 of the file), the properties and the footer.
         end = min(max(_LEAST_END, file.size // 256), _MOST_END)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
-        reader = plain_reader(stored, file, self._cipher)
-        return SstReader(reader, file.name).entries(start, ahead=ahead)
+        return SstReader(plain_reader(stored, file, self._cipher), file.name)
 
 
 class BackupSnapshot:
@@ -121,6 +119,39 @@ class BackupSnapshot:
         for file in self._writes.between(start, end):
             yield from self._read_file_versions(file, start, end, ahead=ahead)
 
+    def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
+        for file in self._writes.between(start, end):
+            rest = start
+            try:
+                for batch in self._read_file_batches(file, start, end, plain_bytes):
+                    yield batch
+                    rest = batch.keys[len(batch) - 1] + b"\0"
+            except CorruptionError:
+                # Reading by key yields the pairs before the fault, and raises the exact error. A
+                # fault may also be in a block after `end`, which is then not read.
+                yield from in_batches(self._read_file_versions(file, rest, end, ahead=True))
+
+    def _read_file_batches(
+        self, file: BackupFile, start: bytes, end: bytes, plain_bytes: int
+    ) -> Iterator[PairBatch]:
+        with contextlib.ExitStack() as opened:
+
+            def records(of: BackupFile, first: bytes) -> Records:
+                return record_columns(self._writes.open(of, opened), first, plain_bytes)
+
+            writes = records(file, DATA_PREFIX + encode(start))
+            yield from decode_pairs(writes, end, lambda key: records(self._default_of(file), key))
+
+    def _default_of(self, file: BackupFile) -> BackupFile:
+        """Return the default CF file that has the long values of a write CF file."""
+        default = self._defaults.get(file.start_key)
+        if default is None:
+            raise CorruptionError(
+                f"{file.name}: the backup is corrupt: this write CF file refers to values in the "
+                "default CF, but the backup has no default CF file for its key range"
+            )
+        return default
+
     def _read_file_versions(
         self, file: BackupFile, start: bytes, end: bytes, *, ahead: bool
     ) -> Iterator[Version]:
@@ -140,13 +171,7 @@ class BackupSnapshot:
                     continue
                 wanted = data_key[:-TS_SIZE] + encode_ts(record.start_ts)
                 if default_cf_values is None:
-                    default = self._defaults.get(file.start_key)
-                    if default is None:
-                        raise CorruptionError(
-                            f"{file.name}: the backup is corrupt: this write CF file refers to "
-                            "values in the default CF, but the backup has no default CF file for "
-                            "its key range"
-                        )
+                    default = self._default_of(file)
                     default_cf_values = self._writes.entries(default, wanted, opened, ahead=ahead)
                 yield Version(raw_key, _find(default_cf_values, wanted, file.name), commit_ts)
 
@@ -183,6 +208,9 @@ class RawSnapshot:
                         return
                     yield self._version(file, raw_key, ts, stored)
 
+    def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
+        return in_batches(self.versions(start, end))
+
     def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> Version:
         try:
             found = parse_raw_value(stored, self._api_version)
@@ -205,6 +233,20 @@ def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end:
     for _, version in versions_of_chain(layers, start, end):
         if version.value is not None:
             yield version.key, version.value
+
+
+def batches_of_chain(
+    layers: Sequence[tuple[Versions, KeySet]], start: bytes, end: bytes
+) -> Iterator[PairBatch]:
+    """Yield the pairs of `pairs_of_chain` in non-empty batches."""
+    plain_bytes = min(_BATCH_BYTES, _CHAIN_BYTES // len(layers))
+
+    def read(number: int, backup: Versions, usable: KeySet) -> Iterator[PairBatch]:
+        for keys in usable.within(KeyRange(start, end)).ranges:
+            for batch in backup.batches(keys.start_key, keys.end_key, plain_bytes):
+                yield replace(batch, backups=np.full(len(batch), number))
+
+    return newest_pairs([read(number, *layer) for number, layer in enumerate(layers)])
 
 
 def versions_of_chain(

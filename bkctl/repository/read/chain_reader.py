@@ -43,13 +43,14 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, loa
 from bkctl.repository.read.backup_reader import (
     BackupSnapshot,
     RawSnapshot,
-    Version,
     Versions,
+    batches_of_chain,
     pairs_of_chain,
     version_in_chain,
     versions_of_chain,
 )
 from bkctl.repository.read.lost_keys import Loss, losses_within
+from bkctl.repository.read.pair_batches import PairBatch, Version
 from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
@@ -196,6 +197,14 @@ class ChainReader:
         """Yield the key-value pairs of `[start, end)` as of the end of the chain."""
         with self._reporting_corruption():
             yield from pairs_of_chain(self._usable_layers(), start, end)
+
+    def batches(self, start: bytes, end: bytes) -> Iterator[PairBatch]:
+        """Yield the pairs of `scan` in non-empty batches, which is much faster for many keys.
+
+        The first batches are small, so that a short scan reads few blocks.
+        """
+        with self._reporting_corruption():
+            yield from batches_of_chain(self._usable_layers(), start, end)
 
     def tables(self) -> list[TableInfo]:
         """Return TiDB's tables as of the end of the chain."""

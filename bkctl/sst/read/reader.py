@@ -159,9 +159,9 @@ class SstReader:
         for entry in self._partitions(two_level, handle):
             yield entry.handle
 
-    def blocks(self) -> Iterator[BlockHandle]:
-        """Yield the handles of the data blocks in file order, which is also key order."""
-        for entry in self._data_index():
+    def blocks(self, start: bytes | None = None) -> Iterator[BlockHandle]:
+        """Yield the handles of the data blocks in key order, from the one for `start` on."""
+        for entry in self._data_index(start):
             yield entry.handle
 
     def read_block(self, handle: BlockHandle) -> bytes:

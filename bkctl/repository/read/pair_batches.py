@@ -1,0 +1,155 @@
+"""Batches of a backup's key-value pairs, and the merge of those of a backup chain."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import numpy as np
+from msgspec import Struct
+
+from bkctl.codec.batch_join import aligned
+from bkctl.codec.sorted_strings import search
+from bkctl.codec.strings import I64, U64, ByteStrings, Mask
+from bkctl.errors import BkctlError
+
+_MOST_PAIRS, _MOST_BYTES = 4096, 1 << 20
+
+
+class Version(Struct, frozen=True):
+    """The state of one key as recorded in a backup.
+
+    - `key`: the raw user key.
+    - `value`: the value, or None if the key was deleted or has expired.
+    - `commit_ts`: the commit TSO, or 0 if unknown.
+    - `has_expired`: the key's TTL had ended at the timestamp as of which the backup is read.
+    - `expiry`: the Unix time at which a RawKV key expires, or 0 for never.
+    """
+
+    key: bytes
+    value: bytes | None
+    commit_ts: int = 0
+    has_expired: bool = False
+    expiry: int = 0
+
+
+class PairBatch(Struct, frozen=True):
+    """The states of several keys in ascending order, as parallel arrays.
+
+    - `keys`, `values`: the raw user keys and their values.
+    - `is_deleted`: the key was deleted or has expired, and its value is meaningless.
+    - `commit_ts`, `expiry`: as in `Version`.
+    - `backups`: the position in its chain of the backup that each pair comes from.
+    """
+
+    keys: ByteStrings
+    values: ByteStrings
+    is_deleted: Mask
+    commit_ts: U64
+    expiry: U64
+    backups: I64
+
+    @classmethod
+    def of_columns(
+        cls,
+        keys: ByteStrings,
+        values: ByteStrings,
+        is_deleted: Mask | None = None,
+        commit_ts: U64 | None = None,
+    ) -> PairBatch:
+        """Create a batch of pairs that never expire. By default, none is deleted."""
+        zeros = np.zeros(len(keys), np.uint64)
+        return cls(
+            keys,
+            values,
+            np.zeros(len(keys), np.bool_) if is_deleted is None else is_deleted,
+            zeros if commit_ts is None else commit_ts,
+            zeros,
+            zeros.view(np.int64),
+        )
+
+    @classmethod
+    def of(cls, versions: Sequence[Version]) -> PairBatch:
+        """Copy versions into a batch."""
+        return cls(
+            ByteStrings.of([each.key for each in versions]),
+            ByteStrings.of([each.value or b"" for each in versions]),
+            np.array([each.value is None for each in versions], np.bool_),
+            np.array([each.commit_ts for each in versions], np.uint64),
+            np.array([each.expiry for each in versions], np.uint64),
+            np.zeros(len(versions), np.int64),
+        )
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    @property
+    def size(self) -> int:
+        """The total size of the keys and values in bytes."""
+        return int(self.keys.lengths.sum() + self.values.lengths.sum())
+
+    def slice(self, start: int, stop: int) -> PairBatch:
+        """Return the pairs at positions `[start, stop)`."""
+        keys, values = self.keys.slice(start, stop), self.values.slice(start, stop)
+        is_deleted, commit_ts = self.is_deleted[start:stop], self.commit_ts[start:stop]
+        expiry, backups = self.expiry[start:stop], self.backups[start:stop]
+        return PairBatch(keys, values, is_deleted, commit_ts, expiry, backups)
+
+    def take(self, index: I64 | Mask) -> PairBatch:
+        """Return the pairs that `index` selects."""
+        keys, values = self.keys.take(index), self.values.take(index)
+        is_deleted, commit_ts = self.is_deleted[index], self.commit_ts[index]
+        return PairBatch(
+            keys, values, is_deleted, commit_ts, self.expiry[index], self.backups[index]
+        )
+
+    def without(self, is_omitted: Mask) -> PairBatch:
+        """Return the pairs that `is_omitted` does not mark."""
+        return self.take(~is_omitted) if is_omitted.any() else self
+
+    def overlaid(self, newer: PairBatch) -> PairBatch:
+        """Merge two non-empty batches; for a key that is in both, the pair of `newer` is kept."""
+        at, is_found = search(self.keys, newer.keys)
+        is_new = ~is_found
+        places = at + np.cumsum(is_new) - is_new
+        is_old = np.ones(len(self) + int(np.count_nonzero(is_new)), np.bool_)
+        is_old[places[is_new]] = False
+        order = np.cumsum(is_old) - 1
+        order[places] = np.arange(len(self), len(self) + len(newer))
+        return PairBatch(
+            ByteStrings.joined([self.keys, newer.keys]),
+            ByteStrings.joined([self.values, newer.values]),
+            np.concatenate((self.is_deleted, newer.is_deleted)),
+            np.concatenate((self.commit_ts, newer.commit_ts)),
+            np.concatenate((self.expiry, newer.expiry)),
+            np.concatenate((self.backups, newer.backups)),
+        ).take(order)
+
+
+def in_batches(versions: Iterable[Version]) -> Iterator[PairBatch]:
+    """Group versions into growing batches. Those read before an error are still yielded."""
+    group: list[Version] = []
+    size, most = 0, 128
+    try:
+        for each in versions:
+            group.append(each)
+            size += len(each.key) + len(each.value or b"")
+            if len(group) == most or size >= _MOST_BYTES:
+                yield PairBatch.of(group)
+                group, size, most = [], 0, min(2 * most, _MOST_PAIRS)
+    except BkctlError:
+        if group:
+            yield PairBatch.of(group)
+        raise
+    if group:
+        yield PairBatch.of(group)
+
+
+def newest_pairs(layers: Sequence[Iterator[PairBatch]]) -> Iterator[PairBatch]:
+    """Merge the batches of a chain's backups, oldest first, into the pairs at its end."""
+    for step in aligned(layers):
+        # The oldest backup is usually by far the largest, so it is merged last.
+        merged, *older = reversed(step.values())
+        for batch in older:
+            merged = batch.overlaid(merged)
+        if len(existing := merged.without(merged.is_deleted)):
+            yield existing
