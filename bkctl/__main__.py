@@ -18,6 +18,8 @@ def main() -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Arrow's allocator would start a thread, which makes forking workers unsafe.
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
+    # Arrow's allocator would keep its own freed memory, in addition to that of NumPy's heap.
+    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
     # gRPC's fork handlers write to stderr, and no forked worker uses gRPC.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Imports create 80,000 objects and no garbage, so collecting during them is wasted time.
