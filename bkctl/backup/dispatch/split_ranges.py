@@ -1,26 +1,32 @@
 """Split large ranges, so that all workers stay busy until the end of the backup.
 
 The split keys are the first keys of the store's SST files, whose sizes estimate the data in between
-without reading anything. The pieces cover the range exactly, and each gets its own files.
+without reading anything. Files that are too large for that are first divided with the help of their
+index (`subdivided`). The pieces cover the range exactly, and each gets its own files.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from contextlib import closing
+from itertools import accumulate, pairwise
+from operator import attrgetter
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange, to_raw_key
+from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 
-MIN_PIECE_SIZE = 64 << 20
+MIN_PIECE_SIZE = 4 << 20
 _PIECES_PER_JOB = 8
 _LAST_PIECES_PER_JOB = 4
+_SECTIONS_PER_PIECE = 2
 
 
 def balance(
@@ -41,17 +47,63 @@ def balance(
         return ranges
     sizes = Sizes(files, blobs)
     inside = list(map(sizes.of, ranges))
-    share = max(min_piece_size, sum(inside) // (jobs * _PIECES_PER_JOB))
     pieces: list[BackupRange] = []
-    left = sum(inside)
-    for brange, size in zip(ranges, inside, strict=True):
-        # Pieces get smaller towards the end, because the other workers idle during the last one.
-        own_share = min(share, max(min_piece_size, left // (jobs * _LAST_PIECES_PER_JOB)))
-        left -= size
+    shares = _piece_sizes(inside, jobs, min_piece_size)
+    for brange, size, share in zip(ranges, inside, shares, strict=True):
         # Splitting a range would invalidate its content digest.
-        count = 1 if brange.content else size // own_share
+        count = 1 if brange.content else size // share
         pieces += _split(brange, sizes, size / count) if count > 1 else [brange]
     return pieces
+
+
+def subdivided(
+    files: Iterable[LiveFile], db_dir: Path, jobs: int, min_piece_size: int = MIN_PIECE_SIZE
+) -> list[LiveFile]:
+    """Return the SST `files` of a local store snapshot, with the large ones divided into sections.
+
+    A section is described like a file, with its own first key and size, so that `balance` can split
+    a range there. It is meant only for size estimates. In a large store, only the last files are
+    divided, because earlier pieces are larger than a file.
+    """
+    files = sorted(files, key=attrgetter("smallest_key"))
+    if jobs < 2:
+        return files
+    found: list[LiveFile] = []
+    shares = _piece_sizes([file.size for file in files], jobs, min_piece_size)
+    for file, share in zip(files, shares, strict=True):
+        count = file.size * _SECTIONS_PER_PIECE // share
+        found += _sections(file, db_dir, count) if file.size > share else [file]
+    return found
+
+
+def _piece_sizes(sizes: Sequence[int], jobs: int, least: int) -> Iterator[int]:
+    """Yield the size of the pieces into which to split each of the consecutive `sizes`."""
+    left = sum(sizes)
+    most = left // (jobs * _PIECES_PER_JOB)
+    for size in sizes:
+        # Pieces get smaller towards the end, because the other workers idle during the last one.
+        yield max(least, min(most, left // (jobs * _LAST_PIECES_PER_JOB)))
+        left -= size
+
+
+def _sections(file: LiveFile, db_dir: Path, count: int) -> list[LiveFile]:
+    """Divide an SST file into up to `count` sections with equally many data blocks."""
+    # Imported late because it loads NumPy.
+    from bkctl.store.scan.decoded_blocks import UnreadableError
+    from bkctl.store.scan.table_cache import SstTable
+
+    try:
+        with closing(SstTable(SnapshotFiles(db_dir).open(file.name), file)) as table:
+            count = min(count, len(table))
+            blocks = [len(table) * number // count for number in range(1, count)]
+            keys = [file.smallest_key, *map(table.first_key, blocks)]
+            offsets = [0, *map(table.offset_of, blocks), file.size]
+    except (UnreadableError, CorruptionError, StorageError):
+        return [file]  # This affects only the balance; the scan reads the file and reports errors.
+    return [
+        replace(file, smallest_key=key, size=stop - start)
+        for key, (start, stop) in zip(keys, pairwise(offsets), strict=True)
+    ]
 
 
 class Sizes:

@@ -123,6 +123,12 @@ class SstTable:
         """
         return self._separators[block]
 
+    def first_key(self, block: int) -> bytes:
+        """Read a data block and return its first key; raise CorruptionError or StorageError."""
+        handle = BlockHandle(self._offsets[block], self._sizes[block])
+        keys, _ = self._sst.read_entries(handle, [], ahead=False)
+        return keys[0] if keys else self._separators[block]
+
     def block_of(self, key: bytes) -> int | None:
         """Return the number of the data block in which to look for `key`; None if past the last
         block.
