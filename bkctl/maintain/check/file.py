@@ -11,17 +11,19 @@ in chunks, with bounded memory.
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
+from bkctl.maintain.check.read_ahead import ReadAhead
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
 from bkctl.storage.base import NotFoundError, RandomReader
@@ -35,8 +37,6 @@ if TYPE_CHECKING:
 
 WRITE, DEFAULT = "write", "default"
 _CHUNK = 1 << 20
-_BATCH_RECORDS = 1024
-_BATCH_BYTES = 1 << 20
 
 Advance = Callable[[int, int], None]
 """Called periodically with the records and bytes checked since the last call; raises to stop."""
@@ -191,14 +191,23 @@ class PairCheck:
             )
             return
         problems = DamageList(file.name)
-        batches = _Batches(checker, problems, self._advance)
-        damages = verify_sst(reader, file.name, batches.add)
-        batches.flush()
+        damages = verify_sst(
+            ReadAhead(reader), file.name, partial(self._check_batch, checker, problems)
+        )
         damages += problems.all()
         self.findings += [Finding(file.name, damage.offset, damage.what) for damage in damages]
         self._references[file.cf] = checker.references
         if not damages:
             self._check_counts(file, checker.accounting)
+
+    def _check_batch(
+        self, checker: EntryChecker, problems: DamageList, records: BlockRecords
+    ) -> None:
+        counted = checker.accounting
+        kvs, plain_bytes = counted.total_kvs, counted.total_bytes
+        for problem in checker.check(records.keys, records.values):
+            problems.add(records.offset_of(problem.row), problem.what)
+        self._advance(counted.total_kvs - kvs, counted.total_bytes - plain_bytes)
 
     def _checker(self, file: BackupFile) -> EntryChecker | None:
         from bkctl.mvcc.check.backup_entries import DefaultChecker, RawChecker, WriteChecker
@@ -250,39 +259,3 @@ class PairCheck:
             self._backup_dir, by_family.get(WRITE), by_family.get(DEFAULT), self._cipher
         ):
             self.findings.append(Finding(file_name, None, what))
-
-
-class _Batches:
-    """Collects the records of an SST file, and checks them in large batches for speed."""
-
-    def __init__(self, checker: EntryChecker, problems: DamageList, advance: Advance) -> None:
-        self._checker, self._problems, self._advance = checker, problems, advance
-        self._keys: list[bytes] = []
-        self._values: list[bytes] = []
-        self._size = 0
-        self._first_rows: list[int] = []
-        self._offsets: list[int] = []
-
-    def add(self, offset: int, keys: list[bytes], values: list[bytes]) -> None:
-        """Add the records of the block at `offset` to the current batch."""
-        self._first_rows.append(len(self._keys))
-        self._offsets.append(offset)
-        self._keys += keys
-        self._values += values
-        self._size += sum(map(len, values))
-        if len(self._keys) >= _BATCH_RECORDS or self._size >= _BATCH_BYTES:
-            self.flush()
-
-    def flush(self) -> None:
-        """Check the buffered records and start a new batch."""
-        if not self._keys:
-            return
-        before = self._checker.accounting
-        kvs, plain_bytes = before.total_kvs, before.total_bytes
-        for problem in self._checker.check(self._keys, self._values):
-            block = bisect_right(self._first_rows, problem.row) - 1
-            self._problems.add(self._offsets[block], problem.what)
-        after = self._checker.accounting
-        self._keys, self._values, self._size = [], [], 0
-        self._first_rows, self._offsets = [], []
-        self._advance(after.total_kvs - kvs, after.total_bytes - plain_bytes)

@@ -12,21 +12,20 @@ go undetected.
 
 from __future__ import annotations
 
-import heapq
-from collections import deque
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import compress
-from operator import itemgetter
 
-from bkctl.maintain.compare.differences import Chunk
-from bkctl.maintain.compare.feeds import BackupFeed, Feed, common_bound
+import numpy as np
+
+from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.maintain.compare.chunks import NO_RECORDS, Chunk, sort_keys
+from bkctl.maintain.compare.feeds import Feed, common_bound, steps
 from bkctl.mvcc.format.keys import TS_SIZE
 
 Record = tuple[bytes, bytes]
-_Newest = dict[bytes, tuple[int, bytes, bytes]]
 
 
-class ChainFeed(BackupFeed):
+class ChainFeed:
     """Reads a full backup and its incremental backups as one sorted stream of records.
 
     If several backups have the same key, only the newest record counts.
@@ -37,73 +36,85 @@ class ChainFeed(BackupFeed):
         records: Sequence[Iterator[Chunk]],
         long_values: Sequence[Iterator[Chunk]],
         suffix: int,
-        shows: Callable[[bytes], bool],
+        shows: Callable[[ByteStrings], Mask],
     ) -> None:
         """Merge the record streams of several backups into one sorted stream.
 
         - `records`: one stream of write CF or RawKV records per backup, oldest backup first.
         - `long_values`: one stream of default CF values per backup.
         - `suffix`: the length of the timestamp at the end of each key.
-        - `shows`: returns whether a record is visible, that is, not deleted or expired.
+        - `shows`: returns a mask of the visible records, that is, those not deleted or expired.
         """
-        self._layers = [Feed(chunks, suffix) for chunks in records]
-        self._long_layers = [Feed(chunks, TS_SIZE) for chunks in long_values]
-        self._shows = shows
-        # Chunks that were read but not yet compared: each chunk's last user key, and its records.
-        self._read: deque[tuple[bytes, _Newest]] = deque()
-        super().__init__(self._merge(), suffix)
+        # Newest first, so that a key's newest record is also its first one after sorting.
+        self._layers = [Feed(chunks, suffix) for chunks in reversed(records)]
+        self._long_layers = [Feed(chunks, TS_SIZE) for chunks in reversed(long_values)]
+        self.suffix, self._shows = suffix, shows
+        # The records that were taken last, including deletes, and the layer of each.
+        self._taken, self._user_keys = NO_RECORDS, NO_RECORDS.keys
+        self._sources: I64 = np.empty(0, np.int64)
 
-    def _merge(self) -> Iterator[Chunk]:
-        while (bound := common_bound(self._layers)) is not None:
-            newest: _Newest = {}
-            for number, layer in enumerate(self._layers):
-                for key, value in zip(*layer.take(bound), strict=True):
-                    newest[key[: len(key) - self.suffix]] = number, key, value
-            self._read.append((bound, newest))
-            _, keys, values = zip(*map(newest.__getitem__, sorted(newest)), strict=True)
-            yield keys, values
+    def buffered_up_to(self) -> bytes | None:
+        """Return the user key up to which all backups are buffered, or None at their end."""
+        return common_bound(self._layers)
 
     def take(self, user_key: bytes) -> Chunk:
         """Remove the buffered records up to `user_key`, and return those not deleted or expired."""
-        keys, values = super().take(user_key)
-        visible = list(map(self._shows, values))
-        if all(visible):
-            return keys, values
-        return list(compress(keys, visible)), list(compress(values, visible))
+        chunks = [layer.take(user_key) for layer in self._layers]
+        taken, sources = _joined(chunks)
+        if len(taken) and sources[0] != sources[-1]:
+            order, is_first = sort_keys(taken.keys.trimmed(0, self.suffix))
+            newest = order[_have_source_of_first(sources[order], is_first)]
+            taken, sources = taken.take(newest), sources[newest]
+        self._taken, self._sources = taken, sources
+        self._user_keys = taken.keys.trimmed(0, self.suffix)
+        visible = self._shows(taken.values)
+        return taken if visible.all() else taken.take(visible)
 
     def newest(self, user_key: bytes) -> Record | None:
         """Return a key's newest record in the backup chain, or None if no backup has the key.
 
-        The record may be a delete. Only keys that are currently being compared can be looked up:
-        those that `take` has already read and `forget` has not yet released.
+        The record may be a delete. Only the keys of the last call of `take` can be looked up.
         """
-        found = self._find(user_key)
-        return None if found is None else (found[1], found[2])
-
-    def forget(self, user_key: bytes) -> None:
-        """Free the cached records of keys up to `user_key`, which have been compared."""
-        while self._read and self._read[0][0] <= user_key:
-            self._read.popleft()
+        row = bisect_left(self._user_keys, user_key)
+        if row == len(self._user_keys) or self._user_keys[row] != user_key:
+            return None
+        return self._taken.keys[row], self._taken.values[row]
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        layers = [
-            self._read_default_cf_values(number, layer, user_key)
-            for number, layer in enumerate(self._long_layers)
-        ]
-        for key, value in heapq.merge(*layers, key=itemgetter(0)):
-            yield (key,), (value,)
+        """Yield the default CF values up to `user_key`, except those of superseded records.
 
-    def _read_default_cf_values(
-        self, number: int, layer: Feed, user_key: bytes
-    ) -> Iterator[Record]:
-        for chunk in layer.take_all(user_key):
-            for key, value in zip(*chunk, strict=True):
-                found = self._find(key[:-TS_SIZE])
-                if found is None or found[0] == number:
-                    yield key, value
+        Call `take(user_key)` first. Values of keys without any write record are included.
+        """
+        for chunks in steps(self._long_layers, user_key):
+            values, sources = _joined(chunks)
+            keys = values.keys.trimmed(0, TS_SIZE)
+            ends = [each.keys[row][:-TS_SIZE] for each in chunks if each for row in (0, -1)]
+            first = bisect_left(self._user_keys, min(ends))
+            stop = bisect_right(self._user_keys, max(ends))
+            sources = np.concatenate((self._sources[first:stop], sources))
+            if (sources == sources[0]).all():
+                yield values
+                continue
+            # Sort each key's write record, if it has one, before its values.
+            writes = self._user_keys.slice(first, stop)
+            order, is_first = sort_keys(
+                ByteStrings.joined([each for each in (writes, keys) if each])
+            )
+            is_value = order >= len(writes)
+            is_current = _have_source_of_first(sources[order], is_first)
+            yield values.take(order[is_value & is_current] - len(writes))
 
-    def _find(self, user_key: bytes) -> tuple[int, bytes, bytes] | None:
-        for last, newest in self._read:
-            if user_key <= last:
-                return newest.get(user_key)
-        return None
+
+def _joined(chunks: Sequence[Chunk]) -> tuple[Chunk, I64]:
+    """Concatenate chunks, and also return the index of the chunk that each record came from."""
+    sources = np.repeat(np.arange(len(chunks)), [len(chunk) for chunk in chunks])
+    return Chunk.joined(chunks) if len(sources) else NO_RECORDS, sources
+
+
+def _have_source_of_first(sources: I64, is_first: Mask) -> Mask:
+    """Return a mask of the sorted records that are from the same backup as their key's first one.
+
+    `sources` has the backup of each record, and `is_first` marks the first record of each key.
+    """
+    same: Mask = sources == sources[is_first][np.cumsum(is_first) - 1]
+    return same

@@ -8,8 +8,6 @@ flag or a GC fence to a record since the backup.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from itertools import chain
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -19,20 +17,20 @@ from bkctl.maintain.check.file import DEFAULT, WRITE, Advance, Finding
 from bkctl.maintain.compare.difference_counts import SHOWN_DIFFERENCES, Counts, KeyDifference
 from bkctl.maintain.compare.differences import (
     NOT_IN_STORE,
-    Chunk,
     Found,
-    is_equal,
     is_same_record,
     merge_records,
 )
 from bkctl.maintain.compare.feeds import (
     BackupDamagedError,
     BackupFeed,
+    BackupRecords,
     Feed,
     StoreFeed,
     common_bound,
     file_chunks,
     raw_chunks,
+    steps,
 )
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
 from bkctl.mvcc.check.entry_bounds import EntryBounds
@@ -73,12 +71,12 @@ def compare_segment(
     A corrupt backup file ends the comparison of the range and is returned as a finding. Raise
     CorruptionError if the store is corrupt, or StorageError.
     """
-    lower, upper = data_bounds(segment, snapshot)
+    bounds = data_bounds(segment, snapshot)
     total = 0
     first: list[KeyDifference] = []
     with contextlib.ExitStack() as opened:
         files = {
-            file.cf: file_chunks(file, backup_dir, lower, upper, opened, cipher)
+            file.cf: file_chunks(file, backup_dir, bounds, snapshot.suffix, opened, cipher)
             for file in segment.files
         }
         if snapshot.is_raw:
@@ -124,7 +122,7 @@ def decode_user_key(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
 
 
 def differing_keys(
-    backup: BackupFeed,
+    backup: BackupRecords,
     database: Database,
     segment: ComparedRange,
     snapshot: SnapshotSpec,
@@ -137,56 +135,30 @@ def differing_keys(
     lower, upper = data_bounds(segment, snapshot)
     if not snapshot.is_raw:
         store = StoreFeed(database, lower, upper, snapshot)
-        return _TxnComparison(store, backup, advance).run()
+        return _compare_txn(store, backup, advance)
     pairs = Feed(raw_chunks(database, snapshot, lower, upper), backup.suffix)
     return _compare_raw(pairs, backup, advance)
 
 
-def _compare_raw(store: Feed, backup: BackupFeed, advance: Advance) -> Found:
+def _compare_raw(store: Feed, backup: BackupRecords, advance: Advance) -> Found:
     while (bound := common_bound((store, backup))) is not None:
-        ours, theirs = store.take(bound), backup.take(bound)
-        if not is_equal(ours, theirs):
-            yield from merge_records([ours], [theirs], backup.suffix)
-        backup.forget(bound)
-        advance(len(ours[0]), sum(map(len, ours[0])) + sum(map(len, ours[1])))
+        ours = store.take(bound)
+        yield from merge_records(ours, backup.take(bound), backup.suffix)
+        advance(len(ours), ours.size())
 
 
-class _TxnComparison:
-    """Compares a backup's transactional data with a store's, in the write and default CFs."""
-
-    def __init__(self, store: StoreFeed, backup: BackupFeed, advance: Advance) -> None:
-        self._store, self._backup = store, backup
-        self._advance = advance
-
-    def run(self) -> Found:
-        """Yield (user key, description) for each key that differs between store and backup."""
-        while (bound := common_bound((self._store, self._backup))) is not None:
-            yield from self._compare_up_to(bound)
-            self._backup.forget(bound)
-        yield from (
-            (key[:-TS_SIZE], NOT_IN_STORE)
-            for keys, _ in self._backup.long_values(b"\xff")
-            for key in keys
-        )
-
-    def _compare_up_to(self, bound: bytes) -> Found:
-        ours, theirs = self._store.take(bound), self._backup.take(bound)
-        found: dict[bytes, str] = {}
-        if not is_equal(ours, theirs):
-            found.update(merge_records([ours], [theirs], TS_SIZE, is_same_record))
-        long_bytes = 0
-
-        def counted(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
-            nonlocal long_bytes
-            for chunk in chunks:
-                long_bytes += sum(map(len, chunk[1]))
-                yield chunk
-
-        values = merge_records(
-            counted(self._store.long_values(bound)), self._backup.long_values(bound), TS_SIZE
-        )
-        for user_key, what in values:
-            # A key whose record and value both differ counts as one difference.
-            found.setdefault(user_key, what)
+def _compare_txn(store: StoreFeed, backup: BackupRecords, advance: Advance) -> Found:
+    """Compare a backup's transactional data with a store's, in the write and default CFs."""
+    while (bound := common_bound((store, backup))) is not None:
+        ours = store.take(bound)
+        found = dict(merge_records(ours, backup.take(bound), TS_SIZE, is_same_record))
+        advance(len(ours), ours.size())
+        long_values = [Feed(side.long_values(bound), TS_SIZE) for side in (store, backup)]
+        for values, backup_values in steps(long_values):
+            for user_key, what in merge_records(values, backup_values, TS_SIZE):
+                # A key whose record and value both differ counts as one difference.
+                found.setdefault(user_key, what)
+            advance(0, int(values.values.lengths.sum()))
         yield from sorted(found.items())
-        self._advance(len(ours[0]), sum(map(len, chain(*ours))) + long_bytes)
+    for chunk in backup.long_values(b"\xff"):
+        yield from ((key[:-TS_SIZE], NOT_IN_STORE) for key in chunk.keys.tolist())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import DEFAULT, WRITE, Advance, Finding
 from bkctl.maintain.compare.causes import DifferenceCause
 from bkctl.maintain.compare.chain_feed import ChainFeed, Record
+from bkctl.maintain.compare.chunks import Chunk
 from bkctl.maintain.compare.compare_backup import (
     Comparison,
     data_bounds,
@@ -21,19 +23,24 @@ from bkctl.maintain.compare.compare_backup import (
     differing_keys,
 )
 from bkctl.maintain.compare.difference_counts import DifferenceCounter, KeyDifference
-from bkctl.maintain.compare.differences import NOT_IN_STORE, Chunk
+from bkctl.maintain.compare.differences import NOT_IN_STORE
 from bkctl.maintain.compare.feeds import BackupDamagedError, file_chunks
 from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
+from bkctl.maintain.compare.visibility import visible_records
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.store.datadir.store_ident import API_V1, expired_by
+from bkctl.sst.check.validation import BATCH_BYTES
+from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+
+# The incremental backups of a chain share this budget for their chunks in a column family.
+_INCREMENTAL_BYTES = 16 << 20
 
 OpenBackup = Callable[[str], BackupDir]
 """Returns a backup's directory, given its name."""
@@ -54,12 +61,12 @@ def compare_chain(
     CorruptionError if the store is corrupt, or StorageError.
     """
     bounds = data_bounds(segment, snapshot)
-    layers = _Layers(chain, open_backup, bounds, cipher)
+    layers = _Layers(chain, open_backup, bounds, snapshot.suffix, cipher)
     feed = ChainFeed(
         layers.read(snapshot.family if snapshot.is_raw else WRITE),
         [] if snapshot.is_raw else layers.read(DEFAULT),
-        0 if snapshot.has_plain_keys else TS_SIZE,
-        _visibility_test(snapshot),
+        snapshot.suffix,
+        partial(visible_records, snapshot),
     )
     judge, counter = CauseFinder(database, snapshot, chain, bounds[1]), DifferenceCounter()
     findings: tuple[Finding, ...] = ()
@@ -73,21 +80,6 @@ def compare_chain(
     return Comparison(0, (), findings, counter.counts())
 
 
-def _visibility_test(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
-    """Return a function that tests whether a record is live, that is, not deleted or expired."""
-    if not snapshot.is_raw:
-        return lambda value: value[0] == PUT
-    if snapshot.api_version == API_V1:
-        return lambda value: True
-    by = expired_by(snapshot.end_ts, snapshot.api_version)
-
-    def is_live(value: bytes) -> bool:
-        found = parse_raw_value(value, snapshot.api_version)
-        return not (found.is_deleted or found.has_expired(by))
-
-    return is_live
-
-
 class _Layers:
     """Reads the records in one key range from each backup of a chain.
 
@@ -99,23 +91,34 @@ class _Layers:
         chain: ChainPart,
         open_backup: OpenBackup,
         bounds: tuple[bytes, bytes],
+        suffix: int,
         cipher: Cipher | None,
     ) -> None:
         self._open, self._bounds, self._cipher = open_backup, bounds, cipher
-        self._chain = chain
+        self._chain, self._suffix = chain, suffix
 
     def read(self, family: str) -> list[Iterator[Chunk]]:
         """Return a list with one iterator per backup, each over its records in the CF `family`."""
         return [self._read(layer, family) for layer in self._chain.layers]
 
     def _read(self, layer: Layer, family: str) -> Iterator[Chunk]:
-        backup_dir = self._open(layer.backup)
+        backup_dir, layers = self._open(layer.backup), self._chain.layers
+        share = min(BATCH_BYTES, _INCREMENTAL_BYTES // len(layers))
+        chunk_bytes = BATCH_BYTES if layer is layers[0] else share
         for file in layer.files:
             if file.cf != family:
                 continue
             try:
                 with contextlib.ExitStack() as opened:
-                    yield from file_chunks(file, backup_dir, *self._bounds, opened, self._cipher)
+                    yield from file_chunks(
+                        file,
+                        backup_dir,
+                        self._bounds,
+                        self._suffix,
+                        opened,
+                        self._cipher,
+                        chunk_bytes,
+                    )
             except BackupDamagedError as e:
                 if layer.backup == self._chain.newest:
                     raise

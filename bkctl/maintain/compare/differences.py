@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from bkctl.errors import CorruptionError
+from bkctl.maintain.compare.chunks import Chunk, without_identical
 from bkctl.mvcc.format.write import parse_write
 
 NOT_IN_BACKUP = "missing in the backup"
 NOT_IN_STORE = "missing in the store"
 NOT_EQUAL = "the value differs"
 
-Chunk = tuple[Sequence[bytes], Sequence[bytes]]
-"""A batch of records, as parallel sequences of keys and values."""
 Found = Iterator[tuple[bytes, str]]
 """The user keys that differ, each with a description of the difference."""
 _Same = Callable[[bytes, bytes], bool]
-
-
-def is_equal(ours: Chunk, theirs: Chunk) -> bool:
-    """Return whether two batches of records have the same keys and values."""
-    # One side may have lists, the other tuples.
-    return all(list(one) == list(other) for one, other in zip(ours, theirs, strict=True))
 
 
 def _identical(one: bytes, other: bytes) -> bool:
@@ -44,18 +37,13 @@ def is_same_record(one: bytes, other: bytes) -> bool:
     )
 
 
-def merge_records(
-    ours: Iterator[Chunk] | list[Chunk],
-    theirs: Iterator[Chunk] | list[Chunk],
-    suffix: int,
-    is_same: _Same = _identical,
-) -> Found:
+def merge_records(ours: Chunk, theirs: Chunk, suffix: int, is_same: _Same = _identical) -> Found:
     """Compare the sorted records of a store (`ours`) with those of a backup (`theirs`).
 
     Yield (user key, description) for each key that differs, in key order. `suffix` is the length of
     the timestamp at the end of each key.
     """
-    store, backup = _records(ours, suffix), _records(theirs, suffix)
+    store, backup = (_records(rest, suffix) for rest in without_identical(ours, theirs))
     one, other = next(store, None), next(backup, None)
     while one is not None or other is not None:
         if one is not None and (other is None or one.user_key < other.user_key):
@@ -76,8 +64,7 @@ class _Record(NamedTuple):
     value: bytes
 
 
-def _records(chunks: Iterator[Chunk] | list[Chunk], suffix: int) -> Iterator[_Record]:
-    for keys, values in chunks:
-        for key, value in zip(keys, values, strict=True):
-            end = len(key) - suffix
-            yield _Record(key[:end], key[end:], value)
+def _records(chunk: Chunk, suffix: int) -> Iterator[_Record]:
+    for key, value in zip(chunk.keys.tolist(), chunk.values.tolist(), strict=True):
+        end = len(key) - suffix
+        yield _Record(key[:end], key[end:], value)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from itertools import starmap
+from typing import TYPE_CHECKING, Protocol
 
-from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.compare.differences import Chunk
+from bkctl.maintain.check.read_ahead import ReadAhead
+from bkctl.maintain.compare.chunks import NO_RECORDS, Chunk
 from bkctl.maintain.compare.segments import SnapshotSpec
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks
@@ -19,6 +20,7 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.sst.check.validation import BATCH_BYTES, validated_records
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError
@@ -26,9 +28,6 @@ from bkctl.store.db.database import Database
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-
-_BATCH_RECORDS = 1024
-_BATCH_BYTES = 1 << 20
 
 
 class BackupDamagedError(Exception):
@@ -39,66 +38,66 @@ class BackupDamagedError(Exception):
         self.findings = findings
 
 
-class Feed:
+class Records(Protocol):
     """A buffered, sorted stream of records; the last `suffix` bytes of a key are its timestamp."""
 
-    def __init__(self, chunks: Iterator[Chunk], suffix: int) -> None:
-        self._chunks = chunks
-        self.suffix = suffix
-        self._keys: Sequence[bytes] = ()
-        self._values: Sequence[bytes] = ()
+    suffix: int
 
-    def fill(self) -> bool:
-        """Refill the buffer if it is empty, and return whether any records remain."""
-        while not self._keys:
-            chunk = next(self._chunks, None)
-            if chunk is None:
-                return False
-            self._keys, self._values = chunk
-        return True
-
-    def last_user_key(self) -> bytes:
-        """Return the last user key in the buffer."""
-        last = self._keys[-1]
-        return last[: len(last) - self.suffix]
+    def buffered_up_to(self) -> bytes | None:
+        """Refill the buffer if it is empty; return its last user key, or None at the end."""
 
     def take(self, user_key: bytes) -> Chunk:
         """Remove and return the buffered records up to and including `user_key`."""
-        count = bisect_right(self._keys, user_key + b"\xff" * self.suffix)
-        taken = self._keys[:count], self._values[:count]
-        self._keys, self._values = self._keys[count:], self._values[count:]
-        return taken
-
-    def take_all(self, user_key: bytes) -> Iterator[Chunk]:
-        """Yield all records up to and including `user_key`, refilling the buffer as needed."""
-        while self.fill():
-            taken = self.take(user_key)
-            if not taken[0]:
-                return
-            yield taken
 
 
-class BackupFeed(Feed):
-    """A sorted stream of a backup's records in one key range.
-
-    The records are either RawKV data, or write CF records together with their default CF values.
-    """
-
-    def __init__(
-        self, records: Iterator[Chunk], suffix: int, long_values: Iterable[Chunk] = ()
-    ) -> None:
-        super().__init__(records, suffix)
-        self._long_values = Feed(iter(long_values), TS_SIZE)
+class BackupRecords(Records, Protocol):
+    """The records of a backup or a chain: RawKV data, or write records and their values."""
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """Iterate over the backup's default CF values for all keys up to and including `user_key`.
+        """Yield the default CF values for all keys up to and including `user_key`.
 
         Call `take(user_key)` first, to read the write CF records that refer to these values.
         """
-        return self._long_values.take_all(user_key)
 
-    def forget(self, user_key: bytes) -> None:
-        """Free anything that is cached for the keys up to `user_key`, which have been compared."""
+
+class Feed(Records):
+    """The records of a sequence of chunks."""
+
+    def __init__(self, chunks: Iterable[Chunk], suffix: int) -> None:
+        self._chunks = iter(chunks)
+        self.suffix = suffix
+        self._buffer = NO_RECORDS
+
+    def buffered_up_to(self) -> bytes | None:
+        while not self._buffer:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                return None
+            self._buffer = chunk
+        return _user_key(self._buffer.keys[-1], self.suffix)
+
+    def take(self, user_key: bytes) -> Chunk:
+        buffer = self._buffer
+        count = bisect_right(buffer.keys, user_key + b"\xff" * self.suffix)
+        self._buffer = buffer.slice(count, len(buffer)) if count < len(buffer) else NO_RECORDS
+        return buffer.slice(0, count)
+
+
+def _user_key(key: bytes, suffix: int) -> bytes:
+    return key[: len(key) - suffix]
+
+
+class BackupFeed(Feed, BackupRecords):
+    """The records of a single backup in one key range."""
+
+    def __init__(
+        self, records: Iterable[Chunk], suffix: int, long_values: Iterable[Chunk] = ()
+    ) -> None:
+        super().__init__(records, suffix)
+        self._long_values = Feed(long_values, TS_SIZE)
+
+    def long_values(self, user_key: bytes) -> Iterator[Chunk]:
+        return (chunk for (chunk,) in steps([self._long_values], user_key))
 
 
 class StoreFeed(Feed):
@@ -113,24 +112,25 @@ class StoreFeed(Feed):
         self._scanner = EntryScanner(database, lower, upper, snapshot.start_ts, snapshot.end_ts)
         if snapshot.decided and database.scan("lock", lower, upper).take(1):
             self._scanner.count_decided(DecidedLocks(snapshot.decided))
-        self._default_keys: list[bytes] = []
+        # The default CF keys that the buffered records refer to.
+        self._default_keys = NO_RECORDS.keys
         super().__init__(self._scan(), TS_SIZE)
 
     def _scan(self) -> Iterator[Chunk]:
-        while (batch := self._scanner.scan_entries()) is not None:
-            for segment in batch.segments:
-                self._default_keys += segment.default_keys.tolist()
-                yield segment.keys.tolist(), segment.values.tolist()
+        for read in self._scanner.reads():
+            if (segment := self._scanner.picker.pick(*read)) is not None:
+                self._default_keys = segment.default_keys
+                yield Chunk(segment.keys, segment.values)
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
         """Yield the store's default CF values for all keys up to and including `user_key`.
 
-        Call `take(user_key)` first, to read the write CF records that refer to these values.
+        Call this after each `take(user_key)`, which returns the records that refer to the values.
         """
-        count = bisect_right(self._default_keys, user_key + b"\xff" * TS_SIZE)
-        wanted, self._default_keys = self._default_keys[:count], self._default_keys[count:]
-        for keys, values in self._scanner.long_values.fetch(ByteStrings.of(wanted)):
-            yield keys.tolist(), values.tolist()
+        keys = self._default_keys
+        count = bisect_right(keys, user_key + b"\xff" * TS_SIZE)
+        self._default_keys = keys.slice(count, len(keys))
+        return starmap(Chunk, self._scanner.long_values.fetch(keys.slice(0, count)))
 
 
 def raw_chunks(
@@ -140,39 +140,36 @@ def raw_chunks(
     layout = RawLayout(snapshot.api_version, snapshot.start_ts, snapshot.end_ts)
     scanner = RawScanner(database, snapshot.family, lower, upper, layout)
     while (batch := scanner.scan_batch()) is not None:
-        keys, values = batch
-        yield keys.tolist(), values.tolist()
+        yield Chunk(*batch)
 
 
 def file_chunks(
     file: BackupFile,
     backup_dir: BackupDir,
-    lower: bytes,
-    upper: bytes,
+    bounds: tuple[bytes, bytes],
+    suffix: int,
     opened: contextlib.ExitStack,
     cipher: Cipher | None,
+    chunk_bytes: int = BATCH_BYTES,
 ) -> Iterator[Chunk]:
-    """Yield chunks of a backup file's records in `[lower, upper)`, opening it on first use."""
+    """Yield chunks of a backup file's records in the key range `bounds`, opening it on first use.
+
+    `suffix` is the length of the timestamp at the end of each key. Raise BackupDamagedError if the
+    file is missing or corrupt.
+    """
     if file.cipher_iv and cipher is None:
         what = "is encrypted, and cannot be compared without its key"
         raise BackupDamagedError(Finding(file.name, None, what))
     try:
         stored = opened.enter_context(backup_dir.open_file(file.name))
-        entries = SstReader(plain_reader(stored, file, cipher), file.name).entries(lower)
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        size = 0
-        for key, value in entries:
-            if key >= upper:
-                break
-            keys.append(key)
-            values.append(value)
-            size += len(value)
-            if len(keys) >= _BATCH_RECORDS or size >= _BATCH_BYTES:
-                yield keys, values
-                keys, values, size = [], [], 0
-        if keys:
-            yield keys, values
+        sst = SstReader(ReadAhead(plain_reader(stored, file, cipher)), file.name)
+        for records in validated_records(sst, *bounds, chunk_bytes):
+            keys = records.keys
+            if keys.lengths[row := int(keys.lengths.argmin())] < suffix:
+                what = f"stored key {keys[row].hex().upper()} is too short to hold a timestamp"
+                raise BackupDamagedError(Finding(file.name, records.offset_of(row), what))
+            start, stop = (bisect_left(keys, bound) for bound in bounds)
+            yield Chunk(keys, records.values).slice(start, stop)
     except NotFoundError:
         raise BackupDamagedError(Finding(file.name, None, "is missing")) from None
     except CorruptionError as e:
@@ -183,11 +180,23 @@ def file_chunks(
         ) from None
 
 
-def common_bound(feeds: Iterable[Feed]) -> bytes | None:
+def common_bound(feeds: Iterable[Records]) -> bytes | None:
     """Return the user key up to which the sorted streams can be compared without reading more.
 
     Empty buffers are refilled first. If one stream's buffer then ends at key `c` and another's at
     `f`, the result is `c`. Return None if all streams have ended.
     """
-    reached = [feed.last_user_key() for feed in feeds if feed.fill()]
-    return min(reached, default=None)
+    reached = (feed.buffered_up_to() for feed in feeds)
+    return min((key for key in reached if key is not None), default=None)
+
+
+def steps(feeds: Sequence[Records], user_key: bytes | None = None) -> Iterator[list[Chunk]]:
+    """Read sorted streams side by side, to their end or up to and including `user_key`.
+
+    Each item has one chunk per stream. The chunks cover the same key range, and not all are empty.
+    """
+    while (bound := common_bound(feeds)) is not None:
+        chunks = [feed.take(bound if user_key is None else min(bound, user_key)) for feed in feeds]
+        if not any(chunks):
+            return
+        yield chunks

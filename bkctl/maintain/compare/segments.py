@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from bkctl.maintain.check.file import DEFAULT
 from bkctl.maintain.compare.causes import DifferenceCause
+from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -108,6 +109,11 @@ class SnapshotSpec(Struct, frozen=True):
     def has_plain_keys(self) -> bool:
         """Whether this is RawKV data before API V2, whose keys have no encoding or timestamp."""
         return has_plain_keys(self.is_raw, self.api_version)
+
+    @property
+    def suffix(self) -> int:
+        """The length of the timestamp at the end of each stored key."""
+        return 0 if self.has_plain_keys else TS_SIZE
 
     @property
     def has_versions(self) -> bool:

@@ -45,7 +45,7 @@ class VerifyRun:
         self._results: dict[int, JobResult] = {}
 
     def run(self) -> list[JobResult]:
-        """Run all verification jobs and return their results in job order.
+        """Run all verification jobs and return their results in the order of the jobs' numbers.
 
         Raise WorkerDiedError if no worker process can be started.
         """
@@ -59,7 +59,7 @@ class VerifyRun:
                     self._handle(event)
         finally:
             self._listener.finished()
-        return [self._results[job.number] for job in self._jobs]
+        return [self._results[number] for number in sorted(job.number for job in self._jobs)]
 
     def _handle(self, event: PoolEvent) -> None:
         if isinstance(event, JobLost):

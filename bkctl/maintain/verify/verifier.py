@@ -437,7 +437,9 @@ class Verifier:
                     )
                 )
             if against.remote is None:
-                results = self._run(jobs, meta, listener)
+                # A worker keeps one store open, so run the jobs store by store.
+                by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
+                results = self._run(by_store, meta, listener)
             else:
                 hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
                 results = VerifyRun(hosts, jobs, _has_plain_keys(meta), listener).run()

@@ -34,6 +34,7 @@ from bkctl.mvcc.scan.raw_scan import RawLayout, Tails, account_raw
 from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 MAX_PROBLEMS = 1000
+_NO_KEYS = ByteStrings.of(())
 
 
 class EntryProblem(Struct, frozen=True):
@@ -57,11 +58,11 @@ class References:
         self.count = 0
         self._digest = hashlib.blake2b(digest_size=32)
 
-    def add(self, default_keys: Sequence[bytes]) -> None:
+    def add(self, default_keys: ByteStrings) -> None:
         """Add the next default CF keys, in key order, to the count and the digest."""
         self.count += len(default_keys)
         # Encoded keys are self-delimiting, so they need no separator.
-        self._digest.update(b"".join(default_keys))
+        self._digest.update(default_keys.side_by_side().data)
 
     def agree(self, other: References) -> bool:
         """Return whether both objects were given the same default CF keys, in the same order.
@@ -81,7 +82,7 @@ class EntryChecker(Protocol):
     accounting: Accounting
     references: References
 
-    def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
+    def check(self, keys: ByteStrings, values: ByteStrings) -> list[EntryProblem]:
         """Validate a batch of backup file records, and return a problem for each invalid record.
 
         The valid records are added to `accounting`.
@@ -104,7 +105,7 @@ class _Checker(ABC):
         self.accounting = Accounting()
         self.references = References()
 
-    def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
+    def check(self, keys: ByteStrings, values: ByteStrings) -> list[EntryProblem]:
         """Validate a batch of backup file records, and return a problem for each invalid record.
 
         At most `MAX_PROBLEMS` problems are reported per file.
@@ -115,24 +116,25 @@ class _Checker(ABC):
 
     def _check(
         self,
-        keys: Sequence[bytes],
-        values: Sequence[bytes],
+        keys: ByteStrings,
+        values: ByteStrings,
         first_row: int,
         problems: list[EntryProblem],
     ) -> None:
         if self._problems >= MAX_PROBLEMS:
             return
-        counted = Accounting()
+        counted, count = Accounting(), len(keys)
         try:
             # Keys in a valid file ascend, so checking the first and the last is enough.
-            if keys[0] < self._lower or keys[-1] >= self._upper:
+            if keys[0] < self._lower or keys[count - 1] >= self._upper:
                 raise CorruptionError("the key is outside its file's range")
             default_keys = self._check_batch(keys, values, counted)
         except CorruptionError as e:
-            if len(keys) > 1:
-                middle = len(keys) // 2
-                self._check(keys[:middle], values[:middle], first_row, problems)
-                self._check(keys[middle:], values[middle:], first_row + middle, problems)
+            if count > 1:
+                for half in ((0, count // 2), (count // 2, count)):
+                    self._check(
+                        keys.slice(*half), values.slice(*half), first_row + half[0], problems
+                    )
                 return
             self._problems += 1
             key_text = _describe_key(keys[0], self._bounds.is_raw)
@@ -140,12 +142,12 @@ class _Checker(ABC):
         else:
             self.accounting.merge(counted)
             self.references.add(default_keys)
-        self._user_key = keys[-1][:-TS_SIZE]
+        self._user_key = keys[count - 1][:-TS_SIZE]
 
     @abstractmethod
     def _check_batch(
-        self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
-    ) -> Sequence[bytes]:
+        self, keys: ByteStrings, values: ByteStrings, counted: Accounting
+    ) -> ByteStrings:
         """Validate a batch of backup file records, and return the default CF keys that they refer
         to.
 
@@ -158,8 +160,8 @@ class WriteChecker(_Checker):
     """A checker for backup files of the write CF."""
 
     def _check_batch(
-        self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
-    ) -> Sequence[bytes]:
+        self, keys: ByteStrings, values: ByteStrings, counted: Accounting
+    ) -> ByteStrings:
         read = _read_keys(keys, self._user_key)
         bounds = self._bounds
         commit_ts = read.commit_ts
@@ -169,10 +171,9 @@ class WriteChecker(_Checker):
                 f"the write record has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, "
                 f"{bounds.end_ts}], the backup's time range"
             )
-        strings = ByteStrings.of(values)
-        if not strings.lengths.all():
+        if not values.lengths.all():
             raise CorruptionError("the backup file contains an empty write record")
-        types = strings.data[strings.starts]
+        types = values.data.take(values.starts)
         is_delete = types == DELETE
         if not (is_delete | (types == PUT)).all():
             raise CorruptionError(
@@ -182,7 +183,7 @@ class WriteChecker(_Checker):
             raise CorruptionError(
                 "the write record is a Delete, which only an incremental backup may contain"
             )
-        records = WriteRecords.read(strings)
+        records = WriteRecords.read(values, types)
         collected = (records.fences != 0) & (records.fences <= np.uint64(bounds.end_ts))
         if collected.any():
             raise CorruptionError(
@@ -200,25 +201,26 @@ class WriteChecker(_Checker):
         lengths[is_delete] = 0
         is_long = lengths < 0
         short_values = ByteStrings(records.data, records.short_starts, lengths)
-        counted.add_entries(
-            read.strings.trimmed(1, TS_SIZE).take(~is_long), short_values.take(~is_long)
-        )
-        return with_timestamps(read.strings.take(is_long), start_ts[is_long]).tolist()
+        if not is_long.any():
+            counted.add_entries(keys.trimmed(1, TS_SIZE), short_values)
+            return _NO_KEYS
+        counted.add_entries(keys.take(~is_long).trimmed(1, TS_SIZE), short_values.take(~is_long))
+        return with_timestamps(keys.take(is_long), start_ts[is_long])
 
 
 class DefaultChecker(_Checker):
     """A checker for default CF files of a transactional backup."""
 
     def _check_batch(
-        self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
-    ) -> Sequence[bytes]:
+        self, keys: ByteStrings, values: ByteStrings, counted: Accounting
+    ) -> ByteStrings:
         read = _read_keys(keys, self._user_key)
         if (read.commit_ts > np.uint64(self._bounds.end_ts)).any():
             raise CorruptionError(
                 f"the default CF record has start_ts {int(read.commit_ts[0])}, after the backup "
                 f"timestamp {self._bounds.end_ts}"
             )
-        account_long(counted, read.strings, ByteStrings.of(values))
+        account_long(counted, keys, values)
         return keys
 
 
@@ -234,13 +236,12 @@ class RawChecker(_Checker):
         self._api_version = api_version
 
     def _check_batch(
-        self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
-    ) -> Sequence[bytes]:
-        key_column, value_column = ByteStrings.of(keys), ByteStrings.of(values)
+        self, keys: ByteStrings, values: ByteStrings, counted: Accounting
+    ) -> ByteStrings:
         if self._api_version == API_V2:
-            self._check_versions(_read_keys(keys, self._user_key), value_column)
-        account_raw(counted, key_column, value_column, self._api_version)
-        return ()
+            self._check_versions(_read_keys(keys, self._user_key), values)
+        account_raw(counted, keys, values, self._api_version)
+        return _NO_KEYS
 
     def _check_versions(self, read: VersionKeys, values: ByteStrings) -> None:
         bounds, ts = self._bounds, read.commit_ts
@@ -277,8 +278,10 @@ def long_value_keys(keys: Sequence[bytes], values: Sequence[bytes]) -> list[byte
     return found
 
 
-def _read_keys(keys: Sequence[bytes], previous: bytes) -> VersionKeys:
-    read = VersionKeys.read(ByteStrings.of(keys), previous)
+def _read_keys(keys: ByteStrings, previous: bytes) -> VersionKeys:
+    # Compare the keys' bytes, and not the common prefix lengths on which a backup's scan relies.
+    plain = ByteStrings(keys.data, keys.starts, keys.lengths, keys.width, stride=keys.stride)
+    read = VersionKeys.read(plain, previous)
     if not read.is_new.all():
         raise CorruptionError(
             "the record is a second version of its key, but a backup file may contain only one"

@@ -15,13 +15,15 @@ records is checked by higher layers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate, islice, pairwise
 from operator import lt
 
 import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.blocks import KIND_VALUE, TRAILER_SIZE, kind_name
 from bkctl.sst.format.corruption import DamageList, FirstDamage
@@ -31,9 +33,10 @@ from bkctl.sst.format.index import BINARY_SEARCH, TWO_LEVEL, IndexEntry, IndexSh
 from bkctl.sst.read.batch_decoder import Columns, decode_blocks, row_counts
 from bkctl.sst.read.reader import INDEX, PROPERTIES, SstReader
 
-# Small enough to stay in the CPU cache while it is checked.
-_PLAIN_BYTES = 1 << 20
+# Smaller batches take more time, and larger ones more memory.
+BATCH_BYTES = 2 << 20
 _BLOCKS_AT_A_TIME = 256
+_USUAL_BLOCK = 32 << 10
 # Up to this many stored bytes, checking record by record is faster than vectorized checking.
 _SMALL_GROUP = 4 << 10
 _KIND_MASK = np.uint64(0xFF)
@@ -60,8 +63,20 @@ _OTHERS = frozenset(
 )
 
 
-EntriesCallback = Callable[[int, list[bytes], list[bytes]], None]
-"""Receives a data block's (offset, user keys, values); raises CorruptionError if they are bad."""
+class BlockRecords(Struct, frozen=True):
+    """The records of one or more valid data blocks; the keys ascend strictly.
+
+    Block `i` is at `offsets[i]` in its file, and its first record is at index `first_rows[i]`.
+    """
+
+    keys: ByteStrings
+    values: ByteStrings
+    offsets: list[int]
+    first_rows: list[int]
+
+    def offset_of(self, row: int) -> int:
+        """Return the file offset of the block that holds the record at index `row`."""
+        return self.offsets[bisect_right(self.first_rows, row) - 1]
 
 
 def validate_sst(
@@ -100,6 +115,27 @@ def validated_index(
     return SstCheck(sst, FirstDamage(sst.name), damaged_filters=damaged_filters).index()
 
 
+def validated_records(
+    sst: SstReader, lower: bytes, upper: bytes, batch_bytes: int
+) -> Iterator[BlockRecords]:
+    """Validate and yield the records of the data blocks that may hold keys in `[lower, upper)`.
+
+    A batch has about `batch_bytes` uncompressed bytes. Raise CorruptionError at the first problem
+    in these blocks or in the file's metadata.
+    """
+    check = SstCheck(sst, FirstDamage(sst.name))
+
+    def overlapping() -> Iterator[IndexEntry]:
+        for entry in check.index():
+            if entry.separator >= lower:
+                yield entry
+            if entry.separator >= upper:
+                return
+
+    sst.check_values_only()
+    return check.records(overlapping(), batch_bytes)
+
+
 class _Place(Struct, frozen=True, order=True):
     """The byte range of a block, including its trailer, and the block's name."""
 
@@ -134,37 +170,33 @@ class SstCheck:
         damages: DamageList,
         *,
         advance: Callable[[int], None] = lambda size: None,
-        on_entries: EntriesCallback | None = None,
         damaged_filters: list[BlockHandle] | None = None,
     ) -> None:
         """Prepare to validate the SST file `sst`.
 
         - `damages`: receives each problem found.
         - `advance`: called with the number of bytes checked; may raise to stop the check.
-        - `on_entries`: called with the offset, keys and values of each valid data block, in key
-          order.
         - `damaged_filters`: if given, unreadable filter blocks are appended to this list instead of
           causing an error.
         """
         self._sst, self._damages, self._advance = sst, damages, advance
-        self._on_entries, self._damaged_filters = on_entries, damaged_filters
+        self._damaged_filters = damaged_filters
         self.gaps: list[tuple[int, str]] = []
         self._data_end = 0
         self._last_key: bytes | None = None
         self._separator = _BEFORE_ALL
         self._blocks = self._records = self._key_bytes = self._value_bytes = 0
 
-    def check(self) -> None:
-        """Validate all blocks of the SST file, and check its table properties against the data."""
+    def check(self, on_records: Callable[[BlockRecords], None] = lambda records: None) -> None:
+        """Validate all blocks of the SST file, and check its table properties against the data.
+
+        `on_records` is called with the records of the valid data blocks, in file order.
+        """
         with self._damages.noting(self._sst.footer.metaindex.offset):
             self._sst.check_values_only()
-        group: list[IndexEntry] = []
-        for entry in self.index():
-            group.append(entry)
-            if len(group) == _BLOCKS_AT_A_TIME:
-                self._check_group(group)
-                group = []
-        self._check_group(group)
+        for records in self.records(self.index(), BATCH_BYTES):
+            on_records(records)
+            del records  # free them before the next blocks are read
         if not self._damages:
             self._check_sums()
 
@@ -308,50 +340,57 @@ class SstCheck:
                 raise
             self._damaged_filters.append(handle)
 
-    def _check_group(self, entries: list[IndexEntry]) -> None:
-        """Check data blocks, in vectorized batches where worthwhile and otherwise one by one."""
-        while entries:
-            is_small = sum(entry.handle.size for entry in entries) <= _SMALL_GROUP
-            count = 0 if is_small else self._check_columns(entries)
-            if not count:
-                count = len(entries)
-                for entry in entries:
-                    self._check_block(entry)
-            self._advance(entries[count - 1].handle.end - entries[0].handle.offset)
-            entries = entries[count:]
+    def records(self, entries: Iterable[IndexEntry], batch_bytes: int) -> Iterator[BlockRecords]:
+        """Check consecutive data blocks, and yield the records of the valid ones.
 
-    def _check_columns(self, entries: Sequence[IndexEntry]) -> int:
-        """Quickly validate the first data blocks listed in `entries`, about 1 MiB in total.
+        The blocks are checked in vectorized batches where worthwhile, and otherwise one by one.
+        """
+        remaining = iter(entries)
+        group: list[IndexEntry] = []
+        expected = batch_bytes // _USUAL_BLOCK + 1
+        while group := [*group, *islice(remaining, _BLOCKS_AT_A_TIME - len(group))]:
+            is_small = group[-1].handle.end - group[0].handle.offset <= _SMALL_GROUP
+            if not is_small and (records := self._check_columns(group[:expected], batch_bytes)):
+                count = len(records.offsets)
+                # Blocks that are read but do not fit in the batch have to be read again.
+                expected = count + 1 if count < expected else 2 * count
+                yield records
+                del records  # free them before the next blocks are read
+            else:
+                count = len(group)
+                yield from filter(None, map(self._check_block, group))
+            self._advance(group[count - 1].handle.end - group[0].handle.offset)
+            del group[:count]
 
-        Return the number of blocks validated. Return 0 if the blocks are corrupt or unusual (for
-        example, have very long keys). The caller then checks one block at a time to locate the
-        problem.
+    def _check_columns(
+        self, entries: Sequence[IndexEntry], batch_bytes: int
+    ) -> BlockRecords | None:
+        """Quickly validate the first data blocks listed in `entries`, about `batch_bytes` in total.
+
+        Return their records, or None if the blocks are corrupt or unusual (for example, have very
+        long keys). The caller then checks one block at a time to locate the problem.
         """
         try:
-            blocks = self._sst.read_blocks([entry.handle for entry in entries], _PLAIN_BYTES)
+            blocks = self._sst.read_blocks([entry.handle for entry in entries], batch_bytes)
             columns = decode_blocks(blocks)
         except CorruptionError:
-            return 0
+            return None
         if not _is_usual(columns):
-            return 0
-        counts = row_counts(columns, blocks).tolist()
+            return None
+        bounds = [0, *accumulate(row_counts(columns, blocks).tolist())]
         keys, values = columns.keys, columns.values
         self._count(len(columns), int(keys.lengths.sum()), int(values.lengths.sum()))
-        stop = 0
-        for entry, rows in zip(entries, counts, strict=False):
-            start, stop = stop, stop + rows
+        for entry, (start, stop) in zip(entries, pairwise(bounds), strict=False):
             self._check_order(
                 entry,
                 (keys[start], _MAX_TRAILER - int(columns.trailers[start])),
                 (keys[stop - 1], _MAX_TRAILER - int(columns.trailers[stop - 1])),
             )
-            if self._on_entries is not None:
-                with self._damages.noting(entry.handle.offset):
-                    some = columns.slice(start, stop)
-                    self._on_entries(entry.handle.offset, some.keys.tolist(), some.values.tolist())
-        return len(counts)
+        offsets = [entry.handle.offset for entry in entries[: len(blocks)]]
+        return BlockRecords(keys, values, offsets, bounds[:-1])
 
-    def _check_block(self, entry: IndexEntry) -> None:
+    def _check_block(self, entry: IndexEntry) -> BlockRecords | None:
+        """Check one data block record by record; return its records, or None if it is corrupt."""
         with self._damages.noting(entry.handle.offset):
             trailers: list[int] = []
             keys, values = self._sst.read_entries(entry.handle, trailers)
@@ -369,8 +408,9 @@ class SstCheck:
             self._count(len(keys), sum(map(len, keys)), sum(map(len, values)))
             first, last = _MAX_TRAILER - trailers[0], _MAX_TRAILER - trailers[-1]
             self._check_order(entry, (keys[0], first), (keys[-1], last))
-            if self._on_entries is not None:
-                self._on_entries(entry.handle.offset, keys, values)
+            offset = entry.handle.offset
+            return BlockRecords(ByteStrings.of(keys), ByteStrings.of(values), [offset], [0])
+        return None
 
     def _count(self, records: int, key_bytes: int, value_bytes: int) -> None:
         self._records += records

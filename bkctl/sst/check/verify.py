@@ -12,8 +12,10 @@ footer of a file without a format version property. These formats differ only in
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from bkctl.errors import CorruptionError
-from bkctl.sst.check.validation import USER_KEY_FORMAT, EntriesCallback, SstCheck
+from bkctl.sst.check.validation import USER_KEY_FORMAT, BlockRecords, SstCheck
 from bkctl.sst.format.corruption import Damage, DamageList
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.format.footer import FOOTER_SIZE
@@ -21,14 +23,14 @@ from bkctl.sst.read.reader import SstReader
 
 
 def verify_sst(
-    reader: SstSource, name: str, on_entries: EntriesCallback | None = None
+    reader: SstSource, name: str, on_records: Callable[[BlockRecords], None] = lambda records: None
 ) -> list[Damage]:
     """Read an entire SST file and return all corruption found; the list is empty if it is valid.
 
-    `on_entries` receives (offset, user keys, values) of each valid data block, in key order; a
-    CorruptionError that it raises is recorded for that block. Corrupt blocks are skipped. Other
-    exceptions from `reader` and `on_entries` propagate. Range deletions, deletions and merge
-    operands, which live stores have, count as corruption because a backup has none.
+    `on_records` receives the records of the valid data blocks, in batches and in file order.
+    Corrupt blocks are skipped. Other exceptions from `reader`, and those from `on_records`,
+    propagate. Range deletions, deletions and merge operands, which live stores have, count as
+    corruption because a backup has none.
     """
     damages = DamageList(name)
     try:
@@ -36,8 +38,8 @@ def verify_sst(
     except CorruptionError as e:
         damages.add_error(max(0, reader.size - FOOTER_SIZE), e)
         return damages.all()
-    check = SstCheck(sst, damages, on_entries=on_entries)
-    check.check()
+    check = SstCheck(sst, damages)
+    check.check(on_records)
     footer = sst.footer
     for flaw in footer.flaws:
         damages.add(footer.offset, flaw)

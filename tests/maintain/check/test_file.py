@@ -285,7 +285,7 @@ def test_two_files_of_a_family_over_one_range_are_both_checked(made: MadeBackup)
 
 
 def test_a_check_can_be_cancelled(made: MadeBackup) -> None:
-    made.add("write", [put(b"%05d" % i, 10) for i in range(5000)])
+    made.add("write", [put(b"%05d" % i, 10, b"%0255d" % i) for i in range(18000)])
     seen = 0
 
     def stop(kvs: int, plain_bytes: int) -> None:
@@ -295,7 +295,7 @@ def test_a_check_can_be_cancelled(made: MadeBackup) -> None:
 
     with pytest.raises(CancelledError):
         PairCheck(made.backup_dir, made.files, is_raw=False, deep=True, advance=stop).run()
-    assert 1024 <= seen < 2048
+    assert 0 < seen < 9000
 
 
 def test_a_real_cluster_backup_is_valid() -> None:

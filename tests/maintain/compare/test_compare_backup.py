@@ -23,6 +23,7 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
+from tests.sst.table_builder import TableBuilder, internal
 from tests.support.handmade_backups import MadeBackup, Record, put
 
 LONG = b"x" * 300
@@ -178,6 +179,33 @@ def test_a_damaged_file_is_a_finding_not_a_difference(store: TikvStore, made: Ma
     path.unlink()
     [finding] = compare(store, made).findings
     assert finding.what == "is missing"
+
+
+@pytest.mark.parametrize(
+    ("blocks", "what"),
+    [
+        ([[put(b"b", 10), put(b"a", 10)]], "keys do not ascend"),
+        ([[put(b"a", 10)], [put(b"a", 10), put(b"b", 10)]], "keys do not ascend"),
+        ([[(b"za", b"P\x05")]], "stored key 7A61 is too short to hold a timestamp"),
+    ],
+)
+def test_a_file_with_unsorted_or_truncated_keys_is_a_finding(
+    store: TikvStore, made: MadeBackup, blocks: list[list[Record]], what: str
+) -> None:
+    commit(store, b"a")
+    commit(store, b"b")
+    file = made.add("write", [put(b"a", 10)])
+    stored = [[(internal(key), value) for key, value in block] for block in blocks]
+    (made.folder / file.name).write_bytes(TableBuilder().build(stored))
+    assert what in compare(store, made).findings[0].what
+
+
+def test_a_subrange_of_a_file_with_many_blocks_is_compared_exactly(
+    store: TikvStore, made: MadeBackup
+) -> None:
+    made.add("write", [put(b"%04d" % i, 10, b"%0250d" % i) for i in range(2000)])
+    found = compare(store, made, segment=ComparedRange(b"0300", b"1700", tuple(made.files)))
+    assert (found.total, found.first[0].raw_key) == (1400, b"0300")
 
 
 def test_an_encrypted_file_cannot_be_compared(store: TikvStore, made: MadeBackup) -> None:

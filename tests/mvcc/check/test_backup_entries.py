@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.check.backup_entries import (
     DefaultChecker,
@@ -45,7 +46,7 @@ def outcome(checker: EntryChecker, records: Sequence[Record], size: int) -> tupl
     problems = []
     for start in range(0, len(records), size):
         batch = records[start : start + size]
-        found = checker.check([key for key, _ in batch], [value for _, value in batch])
+        found = checker.check(*map(ByteStrings.of, zip(*batch, strict=True)))
         problems += [(start + problem.row, problem.what) for problem in found]
     counted = checker.accounting
     return problems, counted.total_kvs, counted.total_bytes, counted.crc64xor
@@ -78,7 +79,7 @@ def test_write_and_default_cf_references_agree_only_for_equal_keys() -> None:
     write, default = WriteChecker(BOUNDS), DefaultChecker(BOUNDS)
     assert outcome(write, writes, 4)[0] == outcome(default, values, 3)[0] == []
     assert write.references.agree(default.references)
-    default.references.add([versioned_key(b"l", 20)])
+    default.references.add(ByteStrings.of([versioned_key(b"l", 20)]))
     assert not write.references.agree(default.references)
     assert References().agree(References())
     assert long_value_keys(*zip(*writes, strict=True)) == [key for key, _ in values]
@@ -86,7 +87,7 @@ def test_write_and_default_cf_references_agree_only_for_equal_keys() -> None:
 
 def test_a_value_from_after_the_backup_is_refused() -> None:
     checker = DefaultChecker(BOUNDS)
-    [problem] = checker.check([versioned_key(b"k", 101)], [b"v"])
+    [problem] = checker.check(ByteStrings.of([versioned_key(b"k", 101)]), ByteStrings.of([b"v"]))
     assert problem.what == (
         "the record of key 6B is invalid: the default CF record has start_ts 101, after the "
         "backup timestamp 100"

@@ -18,6 +18,7 @@ from rocksdict import (
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
+from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.checksums import ChecksumType as StoredChecksum
 from bkctl.sst.format.corruption import Damage, DamageList
@@ -146,9 +147,9 @@ def test_every_corrupt_block_is_reported_and_valid_blocks_are_still_read(tmp_pat
     seen: list[int] = []
     keys: list[bytes] = []
 
-    def take(offset: int, block_keys: list[bytes], values: list[bytes]) -> None:
-        seen.append(offset)
-        keys.extend(block_keys)
+    def take(found: BlockRecords) -> None:
+        seen.extend(found.offsets)
+        keys.extend(found.keys.tolist())
 
     damages = verify_sst(BytesReader(bytes(data)), "a.sst", take)
     assert [d.offset for d in damages] == [h.offset for h in hurt]
@@ -164,9 +165,9 @@ def test_data_is_still_checked_when_metaindex_or_properties_are_corrupt(tmp_path
     for place in (sst.footer.metaindex.offset, sst.meta_blocks["rocksdb.properties"].offset):
         count = 0
 
-        def take(offset: int, keys: list[bytes], values: list[bytes]) -> None:
+        def take(found: BlockRecords) -> None:
             nonlocal count
-            count += len(keys)
+            count += len(found.keys)
 
         hurt = flipped(flipped(data, 8 * place), 8 * first.offset)
         damages = verify_sst(BytesReader(hurt), "a.sst", take)
@@ -183,21 +184,28 @@ def test_other_partitions_are_checked_when_one_is_corrupt(tmp_path: Path) -> Non
     lost = {e.handle.offset for e in sst.partition_entries(hurt, shape)}
     seen: set[int] = set()
     damages = verify_sst(
-        BytesReader(flipped(data, 8 * hurt.offset)), "a.sst", lambda o, k, v: seen.add(o)
+        BytesReader(flipped(data, 8 * hurt.offset)),
+        "a.sst",
+        lambda found: seen.update(found.offsets),
     )
     assert [d.offset for d in damages] == [hurt.offset]
     assert seen == {handle.offset for handle in sst.blocks()} - lost
 
 
-def test_a_callback_error_is_recorded_as_corruption_of_its_block(tmp_path: Path) -> None:
-    data = write_sst(tmp_path / "a.sst", records(10)).read_bytes()
+def test_each_record_is_passed_on_with_the_offset_of_its_block(tmp_path: Path) -> None:
+    data = write_sst(tmp_path / "a.sst", records(4000)).read_bytes()
+    seen: list[tuple[int, bytes, bytes]] = []
 
-    def refuse(offset: int, keys: list[bytes], values: list[bytes]) -> None:
-        raise CorruptionError("not a record of this range")
+    def take(found: BlockRecords) -> None:
+        offsets = map(found.offset_of, range(len(found.keys)))
+        seen.extend(zip(offsets, found.keys.tolist(), found.values.tolist(), strict=True))
 
-    damages = verify_sst(BytesReader(data), "a.sst", refuse)
-    assert damages == [Damage("a.sst", 0, "not a record of this range")]
-    assert str(damages[0]) == "a.sst: at offset 0: not a record of this range"
+    assert verify_sst(BytesReader(data), "a.sst", take) == []
+    assert seen == [
+        (offset, key, value)
+        for offset, keys, values in SstReader(BytesReader(data), "a").block_entries()
+        for key, value in zip(keys, values, strict=True)
+    ]
 
 
 SOUND = [(internal(key), value) for key, value in records(10)]
@@ -336,7 +344,7 @@ def test_memory_stays_bounded_however_far_blocks_expand() -> None:
     assert len(data) < 1 << 20
     tracemalloc.start()
     try:
-        assert verify_sst(BytesReader(data), "a.sst", lambda o, k, v: None)
+        assert verify_sst(BytesReader(data), "a.sst")
         assert tracemalloc.get_traced_memory()[1] < 256 << 20
     finally:
         tracemalloc.stop()
