@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough soak cluster-test check format lint types imports bench bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough soak cluster-test check format lint types imports refscan bench bench-publish bench-docs reference rescue proto clean
 .DEFAULT_GOAL := check
 
 $(STAMP): pyproject.toml
@@ -53,8 +53,25 @@ types: $(STAMP)
 imports: $(STAMP)
 	$(BIN)/lint-imports
 
-bench: $(STAMP)  ## measure backup speed with every codec; add options with BENCH="--runs 5"
-	$(BIN)/bkctl bench --codec all $(BENCH)
+BASELINE := dist/refscan
+
+refscan: $(BASELINE)  ## build the benchmark's baseline; needs g++, librocksdb-dev and libssl-dev
+
+$(BASELINE): examples/benchmark/refscan.cc
+	mkdir -p $(@D)
+	$(CXX) -O2 -std=c++17 -Wall -o $@ $< -lrocksdb -lcrypto -lpthread
+
+# The baseline runs only if it has been built.
+bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --runs 5"
+	PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
+
+# IMPORTED and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
+bench-publish: $(STAMP) $(BASELINE)  ## measure docs/benchmark.json, on a quiet machine
+	REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json \
+		--db "real tables, as imported=$(IMPORTED)" \
+		--db "real tables, compacted to LZ4=$(COMPACTED)" \
+		--store own,shop,versions --rows 3000000 \
+		--measure incremental,restore,verify,export,scan $(BENCH)
 
 bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from docs/benchmark.json
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \

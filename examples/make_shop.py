@@ -15,15 +15,15 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 import struct
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 try:
-    from bkctl.codec.memcomparable import encode
+    from bkctl.bench.shop import schema
     from bkctl.codec.tso import compose
+    from bkctl.tidb.schema.table_info import NOT_NULL
     from examples.make_store import START_TS, row_key
     from examples.tikv_store import TikvStore
 except ModuleNotFoundError as error:
@@ -36,13 +36,17 @@ SHIPPED = range(25, ORDERS + 1, 25)
 CHANGE_TS = START_TS + compose(90 * 60_000)
 
 _DATABASE_ID, _TABLE_ID = 102, 104
-_SYSTEM_DATABASE_ID, _SETTINGS_TABLE_ID = 1, 20
+_TABLE = schema.Table(
+    _TABLE_ID,
+    "orders",
+    (
+        schema.Column("id", schema.BIGINT, 20, schema.KEY_FLAGS),
+        schema.Column("item", schema.VARCHAR, 20, NOT_NULL),
+        schema.Column("quantity", schema.BIGINT, 20, NOT_NULL),
+        schema.Column("status", schema.VARCHAR, 20, NOT_NULL),
+    ),
+)
 _ITEMS = ("keyboard", "monitor", "cable", "laptop", "mouse", "dock", "webcam")
-
-# Values of TiDB's schema JSON: the schema state "public", column types and column flags.
-_PUBLIC = 5
-_BIGINT, _VARCHAR = 8, 15
-_NOT_NULL, _PRIMARY_KEY = 1, 2
 
 
 def make_shop(path: Path) -> None:
@@ -51,7 +55,8 @@ def make_shop(path: Path) -> None:
     with TikvStore(path) as store:
         store.set_regions([(2, b"", middle, 10), (6, middle, b"", 10)])
         with store.batched():
-            _commit(store, _schema(), START_TS)
+            definitions = schema.definitions("shop", _DATABASE_ID, [_TABLE])
+            _commit(store, definitions | schema.cluster_settings(), START_TS)
             orders = {row_key(_TABLE_ID, n): _order(n, "new") for n in range(1, ORDERS + 1)}
             _commit(store, orders, START_TS + 10)
             changes: dict[bytes, bytes | None] = {row_key(_TABLE_ID, n): None for n in DELETED}
@@ -70,61 +75,6 @@ def _commit(store: TikvStore, writes: Mapping[bytes, bytes | None], start_ts: in
             store.must_prewrite_put(key, value, primary, start_ts)
     for key in writes:
         store.must_commit(key, start_ts, start_ts + 1)
-
-
-def _schema() -> dict[bytes, bytes]:
-    """Return the key-value pairs of the table definitions and of the cluster's settings."""
-    orders = [
-        _column(1, "id", _BIGINT, _NOT_NULL | _PRIMARY_KEY),
-        _column(2, "item", _VARCHAR, _NOT_NULL),
-        _column(3, "quantity", _BIGINT, _NOT_NULL),
-        _column(4, "status", _VARCHAR, _NOT_NULL),
-    ]
-    settings = [_column(1, "VARIABLE_NAME", _VARCHAR, 0), _column(2, "VARIABLE_VALUE", _VARCHAR, 0)]
-    return {
-        **_table("shop", _DATABASE_ID, "orders", _TABLE_ID, orders),
-        # br compares this setting with that of the target cluster, so a backup records it.
-        **_table("mysql", _SYSTEM_DATABASE_ID, "tidb", _SETTINGS_TABLE_ID, settings),
-        row_key(_SETTINGS_TABLE_ID, 1): _row({1: b"new_collation_enabled", 2: b"True"}),
-    }
-
-
-def _table(
-    database: str, database_id: int, name: str, table_id: int, columns: list[dict[str, object]]
-) -> dict[bytes, bytes]:
-    """Return the key-value pairs in which TiDB stores a database and one table definition."""
-    common = {"charset": "utf8mb4", "collate": "utf8mb4_bin", "state": _PUBLIC}
-    database_info = {"id": database_id, "db_name": _name(database), **common}
-    table_info = {"id": table_id, "name": _name(name), "cols": columns, **common}
-    has_integer_key = columns[0]["name"] == _name("id")
-    table_info |= {"pk_is_handle": has_integer_key, "max_col_id": len(columns), "version": 5}
-    database_key = b"DB:%d" % database_id
-    return {
-        _meta_key(b"DBs", database_key): json.dumps(database_info).encode(),
-        _meta_key(database_key, b"Table:%d" % table_id): json.dumps(table_info).encode(),
-    }
-
-
-def _column(column_id: int, name: str, type_code: int, flags: int) -> dict[str, object]:
-    charset, collation = ("utf8mb4", "utf8mb4_bin") if type_code == _VARCHAR else ("binary",) * 2
-    field_type = {"Tp": type_code, "Flag": flags, "Flen": 20, "Decimal": 0}
-    return {
-        "id": column_id,
-        "name": _name(name),
-        "offset": column_id - 1,
-        "type": {**field_type, "Charset": charset, "Collate": collation},
-        "state": _PUBLIC,
-        "version": 2,
-    }
-
-
-def _name(name: str) -> dict[str, str]:
-    return {"O": name, "L": name.lower()}
-
-
-def _meta_key(hash_name: bytes, field: bytes) -> bytes:
-    """Return the key of a field of one of the hashes that hold TiDB's metadata."""
-    return b"m" + encode(hash_name) + struct.pack(">Q", ord("h")) + encode(field)
 
 
 def _order(order_id: int, status: str) -> bytes:

@@ -1,1 +1,1 @@
-"""Measure backup speed against other tools (`bkctl bench`)."""
+"""Measure backup against other tools, and the other commands against backup (`bkctl bench`)."""

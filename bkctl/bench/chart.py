@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from bkctl.bench.results import BKCTL, FULL, Findings, Result
 
-_WIDTH, _LEFT, _RIGHT = 840, 250, 70
-_BAR, _GAP, _TOP, _BOTTOM = 15, 12, 64, 40
+_WIDTH, _LEFT, _RIGHT = 840, 330, 60
+_BAR, _GAP, _TOP, _BOTTOM = 15, 12, 64, 28
 _TICKS = 5
 # Each pair is for one worker and for several. The colours are distinguishable in grayscale and for
 # colour-blind readers.
@@ -41,7 +41,8 @@ def draw(findings: Findings) -> str:
         f'width="{_WIDTH}" height="{height}" font-family="sans-serif" font-size="11">',
         f'<rect width="{_WIDTH}" height="{height}" fill="#ffffff"/>',
         f'<text x="12" y="22" font-size="15" font-weight="bold">{_title(findings)}</text>',
-        '<text x="12" y="40" fill="#555555">MB of keys and values a second; more is better. '
+        '<text x="12" y="40" fill="#555555">MB of keys and values per second, start-up included; '
+        "more is better. "
         "Lines: slowest to fastest run.</text>",
         *_axis(top, scale, height),
     ]
@@ -65,12 +66,11 @@ def _groups(findings: Findings) -> Iterator[tuple[str, list[_Bar]]]:
         full = [result for result in findings.of(store) if result.backup == FULL]
         for codec in dict.fromkeys(result.codec for result in full):
             group = [_bar(result) for result in full if result.codec == codec]
-            name = codec or "as files*"
-            yield f"{store.name}, {name}", group
+            yield f"{store.name}, {'to ' + codec if codec else 'copied as files'}", group
 
 
 def _bar(result: Result) -> _Bar:
-    time, plain = result.working, result.plain_bytes / 1e6
+    time, plain = result.wall, result.plain_bytes / 1e6
     colour = _COLOURS.get(result.tool, _OTHER)[result.jobs > 1]
     label = f"{result.tool} x{result.jobs}"
     return _Bar(label, colour, plain / time.median, plain / time.max, plain / time.min)
@@ -88,10 +88,6 @@ def _axis(top: float, scale: float, height: int) -> Iterator[str]:
             f'<text x="{x:.1f}" y="{height - _BOTTOM + 18}" text-anchor="middle" '
             f'fill="#555555">{value:g}</text>'
         )
-    yield (
-        f'<text x="12" y="{height - 8}" fill="#555555">* the directory as it is, timed from the '
-        "program's start to its end; the others by their own clocks.</text>"
-    )
 
 
 def _draw_bar(bar: _Bar, y: float, scale: float) -> Iterator[str]:

@@ -1,13 +1,12 @@
-"""Define the commands that a benchmark runs: bkctl, and the other tools ("peers") that are
-installed.
+"""Define the backups that a benchmark runs: those of bkctl, and of the installed baselines.
 
-    refscan   the same backup by librocksdb in C++: $REFSCAN, or on the PATH
+    refscan   the same backup by librocksdb in C++ (examples/benchmark/): $REFSCAN, or on the PATH
     ldb       RocksDB's own backup of the whole directory (Debian: rocksdb-tools)
     tar       an archive of the whole directory, by tar and zstd
 
-Opening a RocksDB database writes to its directory, so refscan and ldb get a private directory for
-each run, with links to the SST files and copies of the other files. bkctl and tar read the store
-itself.
+Opening a RocksDB database can write to its directory, so refscan and ldb get a private directory
+for each run, with links to the SST files and copies of the other files. bkctl and tar read the
+store itself.
 """
 
 from __future__ import annotations
@@ -16,19 +15,25 @@ import contextlib
 import json
 import os
 import shutil
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.bench.measure import CommandFailedError, Measured, run_measured
-from bkctl.bench.results import BKCTL, FULL, INCREMENTAL, READ_ALL, BenchmarkRun
+from bkctl.bench.measure import CommandFailedError, run_bkctl, run_measured
+from bkctl.bench.results import BKCTL, COPIES, FULL, INCREMENTAL, READ_ALL, BenchmarkRun
 from bkctl.bench.stores import region_map_of
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import BkctlError, UsageError
 
 REFSCAN, LDB, TAR = "refscan", "ldb", "tar"
+REPOSITORY = "backups"
+"""The name of the repository that a run of bkctl creates in its directory."""
+
+_COPY = "store"
+# refscan runs with bkctl's default compression level and block size.
+_REFSCAN_SETTINGS = {"REFSCAN_LEVEL": "1", "REFSCAN_BLOCK_KIB": "32"}
 
 
 class BenchmarkInput(Struct, frozen=True):
@@ -36,6 +41,7 @@ class BenchmarkInput(Struct, frozen=True):
 
     - `db`: the value of `--db`.
     - `files`: the RocksDB directory inside `db`.
+    - `region_map`: the value of `--region-map`.
     - `options`: the options of `bkctl backup` that select the data.
     - `regions`: the unencoded start and end keys of the key ranges to back up.
     - `end_ts`: the TSO as of which the store is backed up.
@@ -45,12 +51,12 @@ class BenchmarkInput(Struct, frozen=True):
     name: str
     db: Path
     files: Path
+    region_map: str
     options: tuple[str, ...]
     regions: tuple[tuple[bytes, bytes], ...]
     end_ts: int
     start_ts: int | None
     is_raw: bool
-    rows: int | None = None
 
 
 class ToolResult(Struct, frozen=True):
@@ -69,6 +75,7 @@ class Contestant(Struct, frozen=True):
     """A tool to benchmark, with one combination of backup type, compression codec and worker count.
 
     `run` executes the tool once in an empty directory, and raises BkctlError if the tool fails.
+    If the tool needs a private copy of the store, `prepare` must first create it there.
     """
 
     tool: str
@@ -76,16 +83,18 @@ class Contestant(Struct, frozen=True):
     codec: str | None
     jobs: int
     run: Callable[[Path], ToolResult]
+    prepare: Callable[[Path], None] = lambda folder: None
 
     def __str__(self) -> str:
         words = [self.tool, self.backup.replace("_", " "), self.codec or "", f"x{self.jobs}"]
         return " ".join(word for word in words if word)
 
 
-def find_peers() -> dict[str, Path]:
-    """Return the paths of the installed tools that bkctl is benchmarked against, by name.
+def find_peers(wanted: Collection[str]) -> dict[str, Path | None]:
+    """Return the paths of the tools that bkctl is benchmarked against, by name.
 
-    The tools are refscan (a C++ reference implementation of the backup), ldb and tar. Raise
+    The tools are refscan (a C++ reference implementation of the backup) and, if `wanted` has the
+    measurement "copies", ldb and tar. The path of a tool that is not installed is None. Raise
     UsageError if $REFSCAN is set but is not an executable program.
     """
     named = os.environ.get("REFSCAN")
@@ -94,12 +103,10 @@ def find_peers() -> dict[str, Path]:
             f"REFSCAN={named} is not an executable program. This environment variable names the "
             "refscan tool that bkctl is benchmarked against; correct it or unset it"
         )
-    found = {
-        REFSCAN: shutil.which(named or REFSCAN),
-        LDB: shutil.which(LDB),
-        TAR: shutil.which(TAR) if shutil.which("zstd") else None,
-    }
-    return {name: Path(path).absolute() for name, path in found.items() if path}
+    found = {REFSCAN: shutil.which(named or REFSCAN)}
+    if COPIES in wanted:
+        found |= {LDB: shutil.which(LDB), TAR: shutil.which(TAR) if shutil.which("zstd") else None}
+    return {name: Path(path).absolute() if path else None for name, path in found.items()}
 
 
 def contestants(
@@ -111,7 +118,7 @@ def contestants(
     for count in jobs:
         for codec in codecs:
             for kind in kinds:
-                found.append(_bkctl(subject, kind, codec, count))
+                found.append(bkctl_backup(subject, kind, codec, count))
                 if REFSCAN in peers and not subject.is_raw and kind != READ_ALL:
                     found.append(_refscan(peers[REFSCAN], subject, kind, codec, count))
         if LDB in peers:
@@ -121,22 +128,19 @@ def contestants(
     return found
 
 
-def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contestant:
-    command = [sys.executable, "-m", "bkctl", "backup", "--db", str(subject.db), *subject.options]
+def bkctl_backup(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contestant:
+    """Return the contestant that runs `bkctl backup` with these settings."""
+    command = ["backup", "--db", str(subject.db), *subject.options, "--progress", "none"]
     command += ["--end-ts", str(subject.end_ts), "--compression", codec, "--jobs", str(jobs)]
-    command += ["--json", "--progress", "none"]
     if kind != FULL:
         command += ["--start-ts", str(subject.start_ts)]
     if kind == READ_ALL:
         command.append("--read-all")
 
     def run(folder: Path) -> ToolResult:
-        config = folder / "empty.toml"
-        config.touch()
-        paths = {"--storage": folder / "backups", "--work-dir": folder, "--config": config}
-        path_options = [str(each) for option in paths.items() for each in option]
+        paths = ["--storage", folder / REPOSITORY, "--work-dir", folder]
         try:
-            measured = run_measured("bkctl backup", [*command, *path_options], folder)
+            measured = run_bkctl([*command, *paths], folder)
         except CommandFailedError as e:
             raise BkctlError(
                 f"the benchmark stopped because {subject.name} cannot be backed up: "
@@ -144,7 +148,7 @@ def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contest
             ) from None
         report = json.loads(measured.stdout)
         content = report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16)
-        return ToolResult(_run(measured, report["seconds"]), report["size"], content)
+        return ToolResult(BenchmarkRun.of(measured, report["seconds"]), report["size"], content)
 
     return Contestant(BKCTL, kind, codec, jobs, run)
 
@@ -168,32 +172,30 @@ def _refscan(
     start_ts = 0 if kind == FULL else subject.start_ts
 
     def run(folder: Path) -> ToolResult:
-        store = _writable_copy(subject, folder)
         window = [str(start_ts), str(subject.end_ts)]
-        command = [program, store, folder / "out", *window, jobs, codec]
-        measured = run_measured(REFSCAN, command, folder)
+        command = [program, folder / _COPY, folder / "out", *window, jobs, codec]
+        measured = run_measured(REFSCAN, command, folder, _REFSCAN_SETTINGS)
         try:
             kvs, plain_bytes, crc, size, seconds = measured.stdout.split()
             content = int(kvs), int(plain_bytes), int(crc)
-            return ToolResult(_run(measured, float(seconds)), int(size), content)
+            return ToolResult(BenchmarkRun.of(measured, float(seconds)), int(size), content)
         except ValueError:
             raise BkctlError(
                 f"cannot parse the output of {REFSCAN}: it printed {measured.stdout[:80]!r}, not "
                 "five numbers (key count, uncompressed bytes, checksum, output size and seconds)"
             ) from None
 
-    return Contestant(REFSCAN, kind, codec, jobs, run)
+    return Contestant(REFSCAN, kind, codec, jobs, run, partial(_copy_store, subject))
 
 
 def _ldb(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
     def run(folder: Path) -> ToolResult:
         out = folder / "out"
-        store = _writable_copy(subject, folder)
-        command = [program, "backup", f"--db={store}", f"--backup_dir={out}"]
+        command = [program, "backup", f"--db={folder / _COPY}", f"--backup_dir={out}"]
         measured = run_measured(LDB, [*command, f"--num_threads={jobs}"], folder)
-        return ToolResult(_run(measured, None), _total_file_size(out), None)
+        return ToolResult(BenchmarkRun.of(measured), _total_file_size(out), None)
 
-    return Contestant(LDB, FULL, None, jobs, run)
+    return Contestant(LDB, FULL, None, jobs, run, partial(_copy_store, subject))
 
 
 def _tar(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
@@ -202,20 +204,14 @@ def _tar(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
         zstd = f"--use-compress-program=zstd -q -T{jobs}"
         command = [program, "-C", subject.files, zstd, "-cf", out, "."]
         measured = run_measured(TAR, command, folder)
-        return ToolResult(_run(measured, None), _total_file_size(out), None)
+        return ToolResult(BenchmarkRun.of(measured), _total_file_size(out), None)
 
     return Contestant(TAR, FULL, None, jobs, run)
 
 
-def _run(measured: Measured, seconds: float | None) -> BenchmarkRun:
-    # Round as the JSON report does, so that a report that is read back has the same ratios.
-    own = None if seconds is None else round(seconds, 4)
-    return BenchmarkRun(own, round(measured.wall, 4), round(measured.cpu, 4), measured.peak)
-
-
-def _writable_copy(subject: BenchmarkInput, folder: Path) -> Path:
+def _copy_store(subject: BenchmarkInput, folder: Path) -> None:
     """Create a writable copy of the RocksDB directory, and write its Region map next to it."""
-    path = folder / "store"
+    path = folder / _COPY
     path.mkdir()
     for file in subject.files.iterdir():
         if file.suffix == ".sst":
@@ -226,7 +222,6 @@ def _writable_copy(subject: BenchmarkInput, folder: Path) -> Path:
         {"start_key": _encoded(start), "end_key": _encoded(end)} for start, end in subject.regions
     ]
     region_map_of(path).write_text(json.dumps({"regions": regions}, separators=(",", ":")))
-    return path
 
 
 def _encoded(raw_key: bytes) -> str:

@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -46,16 +46,28 @@ class CommandFailedError(BkctlError):
         super().__init__(f"{name} ended with {how}: {self.reason}")
 
 
-def run_measured(name: str, command: Sequence[object], folder: Path) -> Measured:
+def run_bkctl(arguments: Sequence[object], folder: Path) -> Measured:
+    """Measure a bkctl command, which runs with `--json` and without the user's configuration."""
+    config = folder / "empty.toml"
+    config.touch()
+    command = [sys.executable, "-m", "bkctl", *arguments, "--json", "--config", config]
+    return run_measured(f"bkctl {arguments[0]}", command, folder)
+
+
+def run_measured(
+    name: str, command: Sequence[object], folder: Path, variables: Mapping[str, str] | None = None
+) -> Measured:
     """Run a command without the BKCTL_* environment variables, and return its resource usage.
 
-    `name` identifies the command in error messages, and `folder` holds a temporary file. Raises
-    CommandFailedError if the command fails. No process of the command outlives the call.
+    `name` identifies the command in error messages, and `folder` holds a temporary file.
+    `variables` are added to the environment. Raises CommandFailedError if the command fails. No
+    process of the command outlives the call.
     """
     result = folder / "measured.json"
     # Python runs isolated and without site-packages, because imported modules would count toward
     # the command's peak memory.
     gauge = [sys.executable, "-I", "-S", str(_GAUGE), str(result), *map(str, command)]
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("BKCTL_")}
     process = subprocess.Popen(
         gauge,
         stdin=subprocess.DEVNULL,
@@ -63,7 +75,7 @@ def run_measured(name: str, command: Sequence[object], folder: Path) -> Measured
         stderr=subprocess.PIPE,
         text=True,
         errors="replace",
-        env={name: value for name, value in os.environ.items() if not name.startswith("BKCTL_")},
+        env={**inherited, **(variables or {})},
     )
     try:
         stdout, stderr = process.communicate()

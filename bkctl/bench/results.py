@@ -1,24 +1,31 @@
 """Hold benchmark results, compute the speed ratios between tools, and convert to and from JSON.
 
     {"bkctl", "started_at", "machine": {…}, "runs", "peers": {"refscan": "…"}, "notes": ["…"],
-     "stores": [{"name", "rows", "files", "size"}],
+     "from_disk", "stores": [{"name", "rows", "files", "size"}],
      "results": [{"tool", "store", "backup": "full|incremental|incremental_read_all", "codec",
                   "jobs", "kvs", "plain_bytes", "size", "kvs_per_second", "bytes_per_second",
                   "peak", "peaks", "seconds": {"median", "min", "max", "runs"}, "wall": {…},
                   "cpu": {…},
-                  "ratios": {"refscan": {"seconds": {"median", "min", "max"}, "wall": {…}}}}]}
+                  "ratios": {"refscan": {"seconds": {"median", "min", "max"}, "wall": {…}}}}],
+     "commands": [{"command", "store", "jobs", "kvs", "peak", "peaks", "wall": {…}, "cpu": {…},
+                   "relative_cpu"}]}
 
 `seconds` is the duration that the tool itself reports, or null. `wall` is the elapsed time of the
 whole program, `cpu` the CPU time of all its processes, and `peak` the memory of the largest
 process. Sizes are in bytes. A ratio is bkctl's speed divided by the other tool's speed: `median`
 compares the medians, and `min` and `max` compare the two runs of each round.
+
+`results` are backups, and `commands` are bkctl's other commands. `relative_cpu` is a command's CPU
+time per key-value pair, divided by that of a full backup. `kvs_per_second` and `bytes_per_second`
+are based on `seconds`, and so exclude start-up; the tables and the chart are based on `wall`.
 """
 
 from __future__ import annotations
 
+import json
 import statistics
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
@@ -26,9 +33,16 @@ from msgspec.structs import asdict, replace
 from bkctl.codec.json_struct import convert
 from bkctl.errors import UsageError
 
+if TYPE_CHECKING:
+    from bkctl.bench.measure import Measured
+
 BKCTL = "bkctl"
 FULL, INCREMENTAL, READ_ALL = "full", "incremental", "incremental_read_all"
 BACKUPS = (FULL, INCREMENTAL, READ_ALL)
+COPIES, RESTORE, VERIFY, EXPORT, SCAN = "copies", "restore", "verify", "export", "scan"
+OTHER_COMMANDS = (RESTORE, VERIFY, EXPORT, SCAN)
+MEASUREMENTS = (FULL, INCREMENTAL, COPIES, *OTHER_COMMANDS)
+"""The choices of --measure."""
 
 
 class Spread(Struct, frozen=True):
@@ -52,8 +66,45 @@ class BenchmarkRun(Struct, frozen=True):
     cpu: float
     peak: int
 
+    @classmethod
+    def of(cls, measured: Measured, seconds: float | None = None) -> BenchmarkRun:
+        """Return the measurements of a process that itself reported a duration of `seconds`."""
+        # Round as the JSON report does, so that a report that is read back has the same ratios.
+        own = None if seconds is None else round(seconds, 4)
+        return cls(own, round(measured.wall, 4), round(measured.cpu, 4), measured.peak)
 
-class Result(Struct, frozen=True):
+
+class Series(Struct, frozen=True, kw_only=True):
+    """The measurements of the repeated runs of one program, in chronological order."""
+
+    runs: tuple[BenchmarkRun, ...]
+
+    @property
+    def wall(self) -> Spread:
+        """The elapsed time of the whole program, in seconds."""
+        return Spread.of([run.wall for run in self.runs])
+
+    @property
+    def cpu(self) -> Spread:
+        """The CPU time of all the program's processes, in seconds."""
+        return Spread.of([run.cpu for run in self.runs])
+
+    @property
+    def peak(self) -> int:
+        """The highest peak memory of any process in any run, in bytes."""
+        return max(run.peak for run in self.runs)
+
+
+class CommandResult(Series, frozen=True):
+    """The measurements of a command other than backup, which handled `kvs` key-value pairs."""
+
+    command: str
+    store: str
+    jobs: int
+    kvs: int
+
+
+class Result(Series, frozen=True):
     """The measurements of all benchmark runs of one tool with one set of options.
 
     - `codec`: the compression codec; None for a tool whose compression cannot be chosen.
@@ -61,7 +112,6 @@ class Result(Struct, frozen=True):
     - `plain_bytes`: the uncompressed size of the backup's keys and values, regardless of how
       many bytes the tool read.
     - `size`: the size of the tool's output in bytes.
-    - `runs`: the measurements of each run, in chronological order.
     """
 
     tool: str
@@ -72,7 +122,6 @@ class Result(Struct, frozen=True):
     kvs: int | None
     plain_bytes: int
     size: int
-    runs: tuple[BenchmarkRun, ...]
 
     @property
     def seconds(self) -> Spread | None:
@@ -82,29 +131,6 @@ class Result(Struct, frozen=True):
         """
         own = [run.seconds for run in self.runs if run.seconds is not None]
         return Spread.of(own) if len(own) == len(self.runs) else None
-
-    @property
-    def wall(self) -> Spread:
-        """The elapsed time of the whole program, in seconds."""
-        return Spread.of([run.wall for run in self.runs])
-
-    @property
-    def cpu(self) -> Spread:
-        """The CPU time of all the tool's processes, in seconds."""
-        return Spread.of([run.cpu for run in self.runs])
-
-    @property
-    def working(self) -> Spread:
-        """The run time used to calculate throughput, as median, minimum and maximum.
-
-        This is the time that the benchmarked tool reports, or else the wall-clock time.
-        """
-        return self.seconds or self.wall
-
-    @property
-    def peak(self) -> int:
-        """The highest peak memory of any process in any run, in bytes."""
-        return max(run.peak for run in self.runs)
 
 
 class Ratio(Struct, frozen=True):
@@ -133,7 +159,7 @@ class Findings(Struct, frozen=True):
     """The complete results of a benchmark.
 
     `peers` maps each comparison tool to its version. `notes` explain which tools were skipped and
-    why.
+    why. `from_disk` is whether the input files were evicted from the page cache before each run.
     """
 
     bkctl: str
@@ -144,6 +170,8 @@ class Findings(Struct, frozen=True):
     notes: tuple[str, ...]
     stores: tuple[BenchmarkStore, ...]
     results: tuple[Result, ...]
+    commands: tuple[CommandResult, ...] = ()
+    from_disk: bool = False
 
     def of(self, store: BenchmarkStore) -> list[Result]:
         """Return the results that were measured on `store`."""
@@ -159,6 +187,44 @@ class Findings(Struct, frozen=True):
             return []
         return [_ratio(result, peer) for peer in self.results if _compares(result, peer)]
 
+    def baseline(self, result: Result, tool: str) -> Result | None:
+        """Return the result of `tool` that is comparable with a result of bkctl, or None."""
+        return next(
+            (each for each in self.results if each.tool == tool and _compares(result, each)), None
+        )
+
+    def reference_backup(self, store: str) -> Result | None:
+        """Return the backup that the other commands on `store` are compared with.
+
+        It is bkctl's full backup with the most workers and the first codec.
+        """
+        full = [
+            each
+            for each in self.results
+            if (each.tool, each.store, each.backup) == (BKCTL, store, FULL)
+        ]
+        return max(full, key=lambda each: each.jobs, default=None)
+
+    def relative_cpu(self, result: CommandResult) -> float | None:
+        """Return a command's CPU time per key-value pair as a multiple of a full backup's.
+
+        Return None if one of the two handled no pairs.
+        """
+        backup = self.reference_backup(result.store)
+        if backup is None or not backup.kvs or not result.kvs:
+            return None
+        return (result.cpu.median / result.kvs) / (backup.cpu.median / backup.kvs)
+
+    def to_json_text(self) -> str:
+        """Return the text of a results file, in which each store and each result has one line."""
+        fields = []
+        for name, value in self.to_json_dict().items():
+            text = json.dumps(value)
+            if isinstance(value, list) and value:
+                text = "[\n" + ",\n".join(f"  {json.dumps(each)}" for each in value) + "\n ]"
+            fields.append(f' "{name}": {text}')
+        return "{\n" + ",\n".join(fields) + "\n}\n"
+
     def to_json_dict(self) -> dict[str, object]:
         """Return the benchmark results as a dict that can be serialized to JSON.
 
@@ -167,20 +233,19 @@ class Findings(Struct, frozen=True):
         return asdict(self) | {
             "stores": [asdict(store) for store in self.stores],
             "results": [self._result_json(each) for each in self.results],
+            "commands": [self._command_json(each) for each in self.commands],
         }
 
+    def _command_json(self, result: CommandResult) -> dict[str, object]:
+        relative = self.relative_cpu(result)
+        return _series_json(result) | {"relative_cpu": relative and round(relative, 4)}
+
     def _result_json(self, result: Result) -> dict[str, object]:
-        document = asdict(result)
-        del document["runs"]
-        median = result.working.median
-        return document | {
+        median = (result.seconds or result.wall).median
+        return _series_json(result) | {
             "kvs_per_second": None if result.kvs is None else round(result.kvs / median, 1),
             "bytes_per_second": round(result.plain_bytes / median, 1),
-            "peak": result.peak,
-            "peaks": [run.peak for run in result.runs],
             "seconds": _times(result.seconds, [run.seconds for run in result.runs]),
-            "wall": _times(result.wall, [run.wall for run in result.runs]),
-            "cpu": _times(result.cpu, [run.cpu for run in result.runs]),
             "ratios": {
                 ratio.peer: {
                     "seconds": None if ratio.seconds is None else _rounded(ratio.seconds),
@@ -195,19 +260,33 @@ class _Times(Struct, frozen=True):
     runs: tuple[Annotated[float, Meta(gt=0)], ...]
 
 
-class _WrittenResult(Struct, frozen=True):
-    """One benchmark result in its JSON form, with one list of values per measurement."""
+class _WrittenSeries(Struct, frozen=True, kw_only=True):
+    """Repeated runs in their JSON form, with one list of values per measurement."""
 
+    peaks: Annotated[tuple[int, ...], Meta(min_length=1)]
+    wall: _Times
+    cpu: _Times
+    seconds: _Times | None = None
+
+    def runs(self) -> tuple[BenchmarkRun, ...]:
+        """Return the runs; raise ValueError if the lists do not match."""
+        own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
+        columns = own, self.wall.runs, self.cpu.runs, self.peaks
+        if len(set(map(len, columns))) > 1:
+            raise ValueError(
+                "a benchmark result is invalid: it has different numbers of time measurements "
+                "and memory measurements"
+            )
+        return tuple(map(BenchmarkRun, *columns))
+
+
+class _WrittenResult(_WrittenSeries, frozen=True):
     tool: str
     store: str
     backup: str
     jobs: int
     plain_bytes: int
     size: int
-    peaks: Annotated[tuple[int, ...], Meta(min_length=1)]
-    wall: _Times
-    cpu: _Times
-    seconds: _Times | None = None
     codec: str | None = None
     kvs: int | None = None
 
@@ -218,26 +297,35 @@ class _WrittenResult(Struct, frozen=True):
                 f"a benchmark result is invalid: the backup type {self.backup!r} is not one "
                 f"of {', '.join(BACKUPS)}"
             )
-        own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
-        columns = own, self.wall.runs, self.cpu.runs, self.peaks
-        if len(set(map(len, columns))) > 1:
-            raise ValueError(
-                "a benchmark result is invalid: it has different numbers of time measurements "
-                "and memory measurements"
-            )
         facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
-        return Result(**facts, runs=tuple(map(BenchmarkRun, *columns)))
+        return Result(**facts, runs=self.runs())
+
+
+class _WrittenCommand(_WrittenSeries, frozen=True):
+    command: str
+    store: str
+    jobs: int
+    kvs: int
+
+    def result(self) -> CommandResult:
+        """Convert this result from its JSON form; raise ValueError if it is invalid."""
+        return CommandResult(self.command, self.store, self.jobs, self.kvs, runs=self.runs())
 
 
 class _Written(Struct, frozen=True):
     results: tuple[_WrittenResult, ...]
+    commands: tuple[_WrittenCommand, ...] = ()
 
 
 def parse_findings(document: Any) -> Findings:
     """Parse benchmark results from their JSON form. Raise UsageError if the document is invalid."""
     try:
-        results = tuple(each.result() for each in convert(document, _Written).results)
-        return replace(convert(document | {"results": ()}, Findings), results=results)
+        written = convert(document, _Written)
+        return replace(
+            convert(document | {"results": (), "commands": ()}, Findings),
+            results=tuple(each.result() for each in written.results),
+            commands=tuple(each.result() for each in written.commands),
+        )
     except ValueError as e:
         raise UsageError(str(e)) from None
 
@@ -276,6 +364,17 @@ def _quotients(pairs: Sequence[tuple[float, float]]) -> Spread:
     of_rounds = Spread.of([theirs / ours for ours, theirs in pairs])
     ours, theirs = (statistics.median(column) for column in zip(*pairs, strict=True))
     return Spread(theirs / ours, of_rounds.min, of_rounds.max)
+
+
+def _series_json(series: Series) -> dict[str, object]:
+    document = asdict(series)
+    del document["runs"]
+    return document | {
+        "peak": series.peak,
+        "peaks": [run.peak for run in series.runs],
+        "wall": _times(series.wall, [run.wall for run in series.runs]),
+        "cpu": _times(series.cpu, [run.cpu for run in series.runs]),
+    }
 
 
 def _times(spread: Spread | None, runs: Sequence[float | None]) -> dict[str, object] | None:

@@ -11,7 +11,6 @@ import json
 import os
 import platform
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -22,14 +21,28 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.bench.comparison import (
+    REFSCAN,
+    REPOSITORY,
     BenchmarkInput,
     Contestant,
-    ToolResult,
+    bkctl_backup,
     contestants,
     find_peers,
 )
-from bkctl.bench.measure import CommandFailedError, run_measured
-from bkctl.bench.results import BKCTL, FULL, BenchmarkStore, Findings, Result
+from bkctl.bench.eviction import evict
+from bkctl.bench.measure import CommandFailedError, run_bkctl, run_measured
+from bkctl.bench.other_commands import Command, commands
+from bkctl.bench.results import (
+    BKCTL,
+    FULL,
+    INCREMENTAL,
+    OTHER_COMMANDS,
+    BenchmarkStore,
+    CommandResult,
+    Findings,
+    Result,
+)
+from bkctl.bench.scores import Scores
 from bkctl.bench.stores import (
     END_TS,
     INCREMENT_TS,
@@ -37,12 +50,14 @@ from bkctl.bench.stores import (
     make_store,
     region_map_of,
 )
-from bkctl.errors import BkctlError, StorageError, UsageError
+from bkctl.errors import BkctlError, DamagedBackupError, StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.process.shortage import cores
-from bkctl.store.datadir.layout import is_encrypted, locate
+from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 
 _FOLDER = "bkctl-bench-"
+# Its subdirectories: that of the current run, and the backup that the other commands read.
+_RUN, _BACKUP = "run", "backup"
 
 
 class Watcher(Protocol):
@@ -61,10 +76,11 @@ class Watcher(Protocol):
 class OwnStore(Struct, frozen=True):
     """A user's own TiKV store to benchmark, with the `bkctl backup` options for reading it.
 
-    `start_ts` is where the benchmark's incremental backup starts. If it is None, only full backups
-    are benchmarked.
+    `name` identifies the store in the results. `start_ts` is where the benchmark's incremental
+    backup starts. If it is None, only full backups are benchmarked.
     """
 
+    name: str
     db: Path
     region_map: str
     is_raw: bool
@@ -74,37 +90,38 @@ class OwnStore(Struct, frozen=True):
 
 
 class BenchRequest(Struct, frozen=True):
-    """The options of a benchmark: which generated stores, or which existing store, to measure.
+    """The options of a benchmark. The existing stores in `own` come before the generated ones.
 
     `rows` is the row count of the "short values" store; the other generated stores are scaled from
-    it.
+    it. `measurements` are the words of --measure.
     """
 
     kinds: tuple[StoreKind, ...]
-    own: OwnStore | None
+    own: tuple[OwnStore, ...]
+    measurements: tuple[str, ...]
     rows: int
     runs: int
     codecs: tuple[str, ...]
     jobs: tuple[int, ...]
     work_dir: Path | None = None
     keep: bool = False
+    from_disk: bool = False
 
 
 def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
     """Run the requested benchmark and return its results.
 
     Raises UsageError if a store cannot be backed up, StorageError if the work directory is full,
-    and BkctlError if a backup fails or two backups differ. A comparison tool that fails is skipped
-    with a note. All temporary files are removed, even after an error, except the stores that --keep
-    preserves.
+    and BkctlError if a backup fails, is corrupt or differs from another. A baseline or another
+    command that fails is skipped with a note. All temporary files are removed, even after an error,
+    except the stores that --keep preserves.
     """
     started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     with _folder(request, watcher) as folder:
         bench = _Bench(request, watcher, folder)
+        bench.measure_own()
         for kind in request.kinds:
             bench.measure_generated(kind)
-        if request.own is not None:
-            bench.measure_own(request.own)
         return Findings(
             bkctl=__version__,
             started_at=started_at,
@@ -114,6 +131,8 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
             notes=tuple(bench.notes),
             stores=tuple(bench.stores),
             results=tuple(bench.results),
+            commands=tuple(bench.commands),
+            from_disk=request.from_disk,
         )
 
 
@@ -122,40 +141,39 @@ class _Bench:
 
     def __init__(self, request: BenchRequest, watcher: Watcher, folder: Path) -> None:
         self._request, self._watcher, self._folder = request, watcher, folder
-        self._peers = find_peers()
-        self.notes: list[str] = []
+        peers = find_peers(request.measurements)
+        self._peers = {name: path for name, path in peers.items() if path}
+        self.notes = [f"{name} is not on this machine" for name in peers if name not in self._peers]
         self.stores: list[BenchmarkStore] = []
         self.results: list[Result] = []
-        for name in ("refscan", "ldb", "tar"):
-            if name not in self._peers:
-                self.notes.append(f"{name} is not on this machine")
+        self.commands: list[CommandResult] = []
 
     def measure_generated(self, kind: StoreKind) -> None:
         """Generate a store of the given kind and benchmark it."""
         path = self._folder / kind.word
         rows = kind.rows(self._request.rows)
         self._watcher.start_store(kind.name, 1)
-        self._watcher.step(f"making {rows:,} rows")
+        self._watcher.step(f"making {kind.total_rows(rows):,} rows")
         make_store(kind, rows, path)
+        start_ts = None if kind.is_raw or kind.is_shop else INCREMENT_TS
         own = OwnStore(
-            path,
-            str(region_map_of(path)),
-            kind.is_raw,
-            None,
-            None if kind.is_raw else INCREMENT_TS,
-            END_TS,
+            kind.name, path, str(region_map_of(path)), kind.is_raw, None, start_ts, END_TS
         )
-        self._measure(kind.name, own, rows)
+        self._measure(self._subject(own), kind.total_rows(rows))
         if not self._request.keep:
             shutil.rmtree(path)
 
-    def measure_own(self, own: OwnStore) -> None:
-        """Benchmark an existing store."""
-        self._watcher.show_notice(
-            f"measuring only the store {own.db}. To measure the generated stores too, add "
-            "--store all"
-        )
-        self._measure("own store", own, None)
+    def measure_own(self) -> None:
+        """Benchmark the existing stores, after checking that all of them can be read."""
+        stores = self._request.own
+        if stores and not self._request.kinds:
+            paths = ", ".join(str(own.db) for own in stores)
+            self._watcher.show_notice(
+                f"measuring only the store{'s' if len(stores) > 1 else ''} {paths}. To measure the "
+                "generated stores too, add --store all"
+            )
+        for subject in [self._subject(own) for own in stores]:
+            self._measure(subject, None)
 
     def peer_versions(self) -> dict[str, str]:
         """Return the version string of each comparison tool that ran, by the tool's name."""
@@ -163,7 +181,7 @@ class _Bench:
         return {name: self._version(name) for name in self._peers if name in ran}
 
     def _version(self, name: str) -> str:
-        if name == "refscan":
+        if name == REFSCAN:
             return ""  # refscan would treat "--version" as a directory name.
         with contextlib.suppress(CommandFailedError):
             command = [self._peers[name], "--version"]
@@ -171,42 +189,98 @@ class _Bench:
             return lines[0] if lines else ""
         return ""
 
-    def _measure(self, name: str, own: OwnStore, rows: int | None) -> None:
-        subject = self._subject(name, own, rows)
-        tools = contestants(subject, self._request.codecs, self._request.jobs, self._peers)
-        self._watcher.start_store(name, len(tools) * self._request.runs + 1)
-        scores = _Scores(subject)
+    def _measure(self, subject: BenchmarkInput, rows: int | None) -> None:
+        request, name = self._request, subject.name
+        tools = contestants(subject, request.codecs, request.jobs, self._peers)
+        self._watcher.start_store(name, 1)
         self._watcher.step("once to warm up")
-        self._run(tools[0])
-        for number in range(self._request.runs):
-            order = tools if number % 2 == 0 else tools[::-1]
-            for contestant in order:
-                self._watcher.step(f"{contestant}, {number + 1} of {self._request.runs}")
-                try:
-                    scores.add(contestant, self._run(contestant))
-                except BkctlError as e:
-                    if contestant.tool == BKCTL:
-                        raise
-                    tools = [each for each in tools if each.tool != contestant.tool]
-                    scores.drop(contestant.tool)
-                    self._note(f"{name}: {contestant.tool} is left out: {e}")
+        steps: list[Contestant | Command] = [*tools, *self._warm_up(subject)]
+        self._watcher.start_store(name, len(steps) * request.runs)
+        scores = Scores(subject)
+        for number in range(request.runs):
+            for step in steps if number % 2 == 0 else steps[::-1]:
+                self._watcher.step(f"{step}, {number + 1} of {request.runs}")
+                if isinstance(step, Command):
+                    self._run_command(step, subject, scores)
+                else:
+                    self._run_backup(step, subject, scores)
+        shutil.rmtree(self._folder / _BACKUP, ignore_errors=True)
         sizes = [file.stat().st_size for file in subject.files.glob("*.sst")]
         self.stores.append(BenchmarkStore(name, rows, len(sizes), sum(sizes)))
         self.results += scores.results()
+        self.commands += scores.command_results()
 
-    def _run(self, contestant: Contestant) -> ToolResult:
-        folder = self._folder / "run"
+    def _warm_up(self, subject: BenchmarkInput) -> list[Command]:
+        """Take a full backup that is not measured, and return the commands to measure on it.
+
+        Only the first store of a benchmark has such commands.
+        """
+        request, kept = self._request, self._folder / _BACKUP
+        wanted = [] if self.stores else [c for c in OTHER_COMMANDS if c in request.measurements]
+        jobs = max(request.jobs)
+        with self._run_folder() as folder:
+            bkctl_backup(subject, FULL, request.codecs[0], jobs).run(folder)
+            if not wanted:
+                return []
+            (folder / REPOSITORY).rename(kept)
+            found, notes = commands(subject, kept, wanted, jobs, folder)
+        self.notes += notes
+        return found
+
+    def _run_backup(self, contestant: Contestant, subject: BenchmarkInput, scores: Scores) -> None:
+        if contestant.tool in scores.dropped:
+            return
+        with self._run_folder() as folder:
+            contestant.prepare(folder)
+            self._evict(subject.db, folder)
+            try:
+                scores.add(contestant, contestant.run(folder))
+            except BkctlError as e:
+                if contestant.tool == BKCTL:
+                    raise
+                self._leave_out(contestant.tool, e, subject, scores)
+
+    def _run_command(self, command: Command, subject: BenchmarkInput, scores: Scores) -> None:
+        if command.name in scores.dropped:
+            return
+        with self._run_folder() as folder:
+            self._evict(subject.db, self._folder / _BACKUP)
+            try:
+                scores.add_command(command, *command.run(folder))
+            except CommandFailedError as e:
+                if e.code == DamagedBackupError.exit_code:
+                    raise BkctlError(
+                        f"the benchmark stopped because {command} rejected the backup of "
+                        f"{subject.name}: {e.reason}"
+                    ) from None
+                self._leave_out(command.name, e, subject, scores)
+
+    def _evict(self, *directories: Path) -> None:
+        if self._request.from_disk:
+            for directory in directories:
+                evict(directory)
+
+    @contextlib.contextmanager
+    def _run_folder(self) -> Iterator[Path]:
+        folder = self._folder / _RUN
         folder.mkdir()
         try:
-            return contestant.run(folder)
+            yield folder
         finally:
             shutil.rmtree(folder)
 
-    def _note(self, note: str) -> None:
-        self.notes.append(note)
+    def _leave_out(
+        self, name: str, error: BkctlError, subject: BenchmarkInput, scores: Scores
+    ) -> None:
+        """Drop a tool or command that has failed, and record a note without local paths."""
+        scores.drop(name)
+        note = f"{subject.name}: {name} is left out: {error}"
         self._watcher.show_notice(note)
+        for path, placeholder in (subject.db.absolute(), "STORE"), (self._folder, "WORK_DIR"):
+            note = note.replace(str(path), placeholder)
+        self.notes.append(note)
 
-    def _subject(self, name: str, own: OwnStore, rows: int | None) -> BenchmarkInput:
+    def _subject(self, own: OwnStore) -> BenchmarkInput:
         """Describe a store as input for the benchmark, using `bkctl ranges` to find its key ranges.
 
         This also rejects an unreadable store before any tool runs.
@@ -217,81 +291,37 @@ class _Bench:
                 "temporary backups would be plaintext. Omit --db to use generated stores, or "
                 "time `bkctl backup --storage noop://`"
             )
+        if self._request.from_disk and is_in_use(own.db):
+            raise UsageError(
+                f"{own.db}: the store is in use, and --from-disk would evict its files from the "
+                "page cache; stop TiKV, or measure a copy"
+            )
         reading = ["--region-map", own.region_map]
         if own.is_raw:
             reading += ["--raw", *(["--cf", own.family] if own.family else [])]
-        config = self._folder / "empty.toml"
-        config.touch()
-        command = [sys.executable, "-m", "bkctl", "ranges", "--db", str(own.db), *reading]
-        command += ["--end-ts", str(own.end_ts), "--json", "--config", str(config)]
-        command += ["--work-dir", str(self._folder)]
+        command = ["ranges", "--db", own.db, *reading, "--end-ts", own.end_ts]
         try:
-            planned = json.loads(run_measured("bkctl ranges", command, self._folder).stdout)
+            planned = json.loads(
+                run_bkctl([*command, "--work-dir", self._folder], self._folder).stdout
+            )
         except CommandFailedError as e:
             if e.code == UsageError.exit_code:
                 raise UsageError(e.reason) from None
             raise BkctlError(e.reason) from None
         return BenchmarkInput(
-            name=name,
-            db=own.db,
+            name=own.name,
+            db=own.db.absolute(),
             files=locate(own.db).db_dir,
+            region_map=own.region_map,
             options=tuple(reading),
             regions=tuple(
                 (bytes.fromhex(each["start_key"]), bytes.fromhex(each["end_key"]))
                 for each in planned["ranges"]
             ),
             end_ts=own.end_ts,
-            start_ts=own.start_ts,
+            start_ts=own.start_ts if INCREMENTAL in self._request.measurements else None,
             is_raw=own.is_raw,
-            rows=rows,
         )
-
-
-class _Scores:
-    """Collects the benchmark runs on one store, and checks that they back up the same data."""
-
-    def __init__(self, subject: BenchmarkInput) -> None:
-        self._subject = subject
-        self._runs: dict[Contestant, list[ToolResult]] = {}
-        self._content: dict[bool, tuple[int, int, int]] = {}
-
-    def add(self, contestant: Contestant, outcome: ToolResult) -> None:
-        """Record one benchmark run of a tool.
-
-        Raise BkctlError if the run backed up different data than earlier runs of the same backup
-        type.
-        """
-        is_full = contestant.backup == FULL
-        if outcome.content is not None:
-            first = self._content.setdefault(is_full, outcome.content)
-            if first != outcome.content:
-                raise BkctlError(
-                    f"{contestant} on {self._subject.name} backed up different data than earlier "
-                    f"runs: {outcome.content[0]:,} key-value pairs of {outcome.content[1]:,} "
-                    f"bytes, against {first[0]:,} pairs of {first[1]:,} bytes. If these numbers "
-                    "are equal, only the checksums differ"
-                )
-        self._runs.setdefault(contestant, []).append(outcome)
-
-    def drop(self, tool: str) -> None:
-        """Discard all benchmark measurements of a tool, because one of its runs failed."""
-        self._runs = {each: runs for each, runs in self._runs.items() if each.tool != tool}
-
-    def results(self) -> Iterator[Result]:
-        """Yield the collected benchmark measurements for each combination of tool and options."""
-        for contestant, outcomes in self._runs.items():
-            kvs, plain_bytes, _ = self._content[contestant.backup == FULL]
-            yield Result(
-                tool=contestant.tool,
-                store=self._subject.name,
-                backup=contestant.backup,
-                codec=contestant.codec,
-                jobs=contestant.jobs,
-                kvs=None if outcomes[0].content is None else kvs,
-                plain_bytes=plain_bytes,
-                size=outcomes[-1].size,
-                runs=tuple(outcome.run for outcome in outcomes),
-            )
 
 
 @contextlib.contextmanager
@@ -313,7 +343,8 @@ def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
     finally:
         with interrupts.handled_by(lambda signum, frame: None):
             if request.keep and request.kinds:
-                shutil.rmtree(path / "run", ignore_errors=True)
+                for name in (_RUN, _BACKUP):
+                    shutil.rmtree(path / name, ignore_errors=True)
                 watcher.show_notice(f"the stores are kept in {path}; their --end-ts is {END_TS}")
             else:
                 shutil.rmtree(path, ignore_errors=True)

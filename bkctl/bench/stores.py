@@ -1,31 +1,38 @@
-"""Generate benchmark stores with TiKV's layout, using constant memory.
+"""Generate benchmark stores with TiKV's layout.
 
     DIR/                RocksDB: LZ4 SST files of 16 MiB of uncompressed data, in two levels
       below             the versions committed in the first nineteen of twenty hours
       above             the versions committed in the last hour, spread over all keys
     DIR.regions.json    the Region map, in PD's JSON format
 
-A cold store has all its data in one level, compressed with ZSTD, as after a full compaction.
+A cold store has all its data in one level, compressed with ZSTD, as after a full compaction. So
+has the shop, whose tables look as if TiDB Lightning had imported them in one transaction.
 
-The keys are TiDB row keys (`t`, table ID, `_r`, row ID) in ten tables. The SST files of the `write`
-column family record their timestamp range, as TiKV's do. A RawKV store has one LZ4 level. The same
-parameters always produce the same store.
+Other stores have row keys (`t`, table ID, `_r`, row ID) of ten tables without schemas. The SST
+files of the `write` column family record their timestamp range, as TiKV's do. A RawKV store has one
+LZ4 level. The same parameters always produce the same store.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 from msgspec import Struct
 
 from bkctl.bench import mixed_rows
+from bkctl.bench.shop.encoding import as_bytes, concatenated, memcomparable
+from bkctl.bench.shop.pairs import key_ranges
+from bkctl.bench.shop.tables import row_counts
 from bkctl.codec.memcomparable import encode
+from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.codec.strings import I64, U8, U64, ByteStrings
 from bkctl.codec.tso import compose
-from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.codec.varint import encode_uvarint
+from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
 from bkctl.mvcc.format.version_batch import with_timestamps
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.build.create import NewStore
@@ -41,6 +48,7 @@ MIN_ROWS = REGIONS
 _TABLES, _FIRST_TABLE = 10, 100
 _FILE_BYTES = 16 << 20
 _CHUNK_ROWS = 1 << 14
+_SHOP_REGION_PAIRS = 1 << 20
 _SHORT_VALUE_MAX = 255
 _SIGN_BIT = 1 << 63
 _IDENT = b"\x08\x01\x10\x01"  # cluster 1, store 1
@@ -59,6 +67,7 @@ class StoreKind(Struct, frozen=True):
     - `versions`: each row gets between one and this many MVCC versions.
     - `is_cold`: all data is in one RocksDB level, as after a full compaction.
     - `is_mixed`: keys and values vary in length; the module `mixed_rows` generates them.
+    - `is_shop`: the store has the tables of the package `shop`, and its rows are counted in orders.
     - `region_rows`: the number of rows per Region, or None for a store of 16 Regions.
     """
 
@@ -70,18 +79,24 @@ class StoreKind(Struct, frozen=True):
     is_raw: bool = False
     is_cold: bool = False
     is_mixed: bool = False
+    is_shop: bool = False
     region_rows: int | None = None
 
     def rows(self, rows: int) -> int:
         """Return this store's row count, scaled from the benchmark's requested row count."""
         return max(MIN_ROWS, rows // self.share)
 
+    def total_rows(self, rows: int) -> int:
+        """Return the number of rows in all tables of a store that was generated with `rows`."""
+        return sum(row_counts(rows)) if self.is_shop else rows
+
     def regions(self, rows: int) -> int:
-        """Return the number of Regions of this store when it has `rows` rows."""
+        """Return the number of Regions of this store, unless it is the shop."""
         return REGIONS if self.region_rows is None else -(-rows // self.region_rows)
 
 
 KINDS = (
+    StoreKind("shop", "generated tables", 0, share=3, is_cold=True, is_shop=True),
     StoreKind("short", "short values", 100),
     StoreKind("long", "long values", 1024, share=8),
     StoreKind("cold", "cold, short values", 100, is_cold=True),
@@ -93,33 +108,24 @@ KINDS = (
 )
 
 
-def make_store(
-    kind: StoreKind, rows: int, path: Path, made: Callable[[int], None] = lambda rows: None
-) -> None:
+def make_store(kind: StoreKind, rows: int, path: Path) -> None:
     """Generate a store of `rows` rows at `path`, and its Region map at `region_map_of(path)`.
 
-    `made` is called with the row count of each chunk that is written. Raises StorageError if the
-    disk is full.
+    Raises StorageError if the disk is full.
     """
     files = path.parent / f"{path.name}.files"
     files.mkdir(parents=True)
     compression = Compression("zstd" if kind.is_cold else "lz4")
     layers = [_StoreLayer(files, name, compression) for name in ("below", "above")]
     layers[0].add("default", ByteStrings.of([IDENT_KEY]), ByteStrings.of([_IDENT]))
-    for first in range(0, rows, _CHUNK_ROWS):
-        chunk = np.arange(first, min(first + _CHUNK_ROWS, rows), dtype=np.uint64)
-        rng = np.random.default_rng([kind.value_length, kind.versions, kind.is_raw, first])
-        records = _mixed_records if kind.is_mixed else _records
-        for layer, family, keys, values, ts in records(kind, chunk, -(-rows // _TABLES), rng):
-            layers[layer].add(family, keys, values, ts)
-        made(len(chunk))
+    split_keys = _write_shop(layers[0], rows) if kind.is_shop else _write_rows(layers, kind, rows)
     with NewStore(path) as store:
         for layer_files in layers:
             for family, paths in layer_files.finish().items():
                 store.ingest(family, paths)
         store.finish()
     files.rmdir()
-    region_map_of(path).write_text(_region_map(kind, rows))
+    region_map_of(path).write_text(_region_map(split_keys))
 
 
 def region_map_of(path: Path) -> Path:
@@ -182,6 +188,52 @@ class _TimedFile:
         self._writer.finish({name: ts.to_bytes(8, "big") for name, ts in span})
 
 
+def _write_rows(layers: Sequence[_StoreLayer], kind: StoreKind, rows: int) -> list[bytes]:
+    """Write the rows of a store without schemas, and return the split keys of its Regions."""
+    per_table = -(-rows // _TABLES)
+    for first in range(0, rows, _CHUNK_ROWS):
+        chunk = np.arange(first, min(first + _CHUNK_ROWS, rows), dtype=np.uint64)
+        rng = np.random.default_rng([kind.value_length, kind.versions, kind.is_raw, first])
+        records = _mixed_records if kind.is_mixed else _records
+        for layer, family, keys, values, ts in records(kind, chunk, per_table, rng):
+            layers[layer].add(family, keys, values, ts)
+    count = kind.regions(rows)
+    cuts = np.array([rows * i // count for i in range(1, count)], np.uint64)
+    raw_keys = _strings(_raw_keys(cuts, per_table)).tolist()
+    return raw_keys if kind.is_raw else [encode(key) for key in raw_keys]
+
+
+def _write_shop(layer: _StoreLayer, orders: int) -> list[bytes]:
+    """Write the shop's tables and Region metadata, and return the split keys of its Regions.
+
+    A Region starts with each index and each table's rows, and after about a million pairs.
+    """
+    first_keys = []
+    for batches in key_ranges(orders):
+        in_region = _SHOP_REGION_PAIRS
+        for raw_keys, values in batches:
+            if in_region >= _SHOP_REGION_PAIRS:
+                first_keys.append(encode(raw_keys[0]))
+                in_region = 0
+            in_region += len(raw_keys)
+            _write_imported(layer, raw_keys, values)
+    split_keys = first_keys[1:]
+    layer.add("raft", *_region_states(split_keys))
+    return split_keys
+
+
+def _write_imported(layer: _StoreLayer, raw_keys: ByteStrings, values: ByteStrings) -> None:
+    """Write key-value pairs as an import does, with one timestamp for their start and commit."""
+    keys = concatenated(b"z", memcomparable(raw_keys), encode_ts(_FIRST_TS))
+    head, is_long = b"P" + encode_uvarint(_FIRST_TS), values.lengths > _SHORT_VALUE_MAX
+    records = concatenated(head, b"v", as_bytes(values.lengths, "u1"), values)
+    records = ByteStrings(
+        records.data, records.starts, np.where(is_long, len(head), records.lengths)
+    )
+    layer.add("write", keys, records, np.array([_FIRST_TS], np.uint64))
+    layer.add("default", keys.take(is_long), values.take(is_long))
+
+
 _Records = tuple[int, str, ByteStrings, ByteStrings, U64 | None]
 
 
@@ -198,7 +250,7 @@ def _records(
         yield 0, "default", _strings(keys), _strings(_values(len(rows), kind, rng)), None
         return
     row, commit_ts = _versions(kind, len(rows), rng)
-    keys = _joined(len(row), b"z", _encoded(raw_keys)[row])
+    keys = _joined(len(row), b"z", memcomparable(_strings(raw_keys)).rows()[row])
     types = rng.choice(_TYPES, len(row)) if kind.versions > 1 else np.full(len(row), _PUT, np.uint8)
     # A rollback record is stored at its transaction's start timestamp.
     start_ts = commit_ts - np.where(types == _ROLLBACK, 0, 1).astype(np.uint64)
@@ -276,17 +328,6 @@ def _raw_keys(rows: U64, per_table: int) -> U8:
     return _joined(len(rows), b"t", _big_endian(table_id), b"_r", _big_endian(row_id))
 
 
-def _encoded(raw_keys: U8) -> U8:
-    """Return the memcomparable encoding of keys that all have the same length."""
-    groups = encode(bytes(raw_keys.shape[1]))
-    encoded = np.tile(np.frombuffer(groups, np.uint8), (len(raw_keys), 1))
-    for start in range(0, raw_keys.shape[1], 8):
-        group = raw_keys[:, start : start + 8]
-        at = start // 8 * 9
-        encoded[:, at : at + group.shape[1]] = group
-    return encoded
-
-
 def _uvarints(numbers: U64) -> U8:
     """Encode each timestamp (TSO) as a varint, and return a matrix with one varint per row.
 
@@ -332,22 +373,37 @@ def _strings(rows: U8) -> ByteStrings:
     return ByteStrings(rows.ravel(), starts, np.full(count, width, np.int64), width)
 
 
-def _region_map(kind: StoreKind, rows: int) -> str:
-    count = kind.regions(rows)
-    cuts = np.array([rows * i // count for i in range(1, count)], np.uint64)
-    raw_keys = _strings(_raw_keys(cuts, -(-rows // _TABLES))).tolist()
-    bounds = [b"", *(key if kind.is_raw else encode(key) for key in raw_keys), b""]
+def _regions(split_keys: Sequence[bytes]) -> Iterator[tuple[int, tuple[bytes, bytes]]]:
+    """Yield each Region's ID, with its start and end key. Its only peer has the same ID."""
+    return enumerate(pairwise([b"", *split_keys, b""]), 1)
+
+
+def _region_states(split_keys: Sequence[bytes]) -> tuple[ByteStrings, ByteStrings]:
+    """Return the keys and values in which TiKV stores the metadata of its Regions."""
+    keys, values = [], []
+    for region_id, (start, end) in _regions(split_keys):
+        region = metapb_pb2.Region(
+            id=region_id,
+            start_key=start,
+            end_key=end,
+            region_epoch=metapb_pb2.RegionEpoch(conf_ver=1, version=1),
+            peers=[metapb_pb2.Peer(id=region_id, store_id=1)],
+        )
+        keys.append(b"\x01\x03" + region_id.to_bytes(8, "big") + b"\x01")
+        values.append(raft_serverpb_pb2.RegionLocalState(region=region).SerializeToString())
+    return ByteStrings.of(keys), ByteStrings.of(values)
+
+
+def _region_map(split_keys: Sequence[bytes]) -> str:
     regions = [
         {
-            "id": i + 1,
-            "start_key": bounds[i].hex().upper(),
-            "end_key": bounds[i + 1].hex().upper(),
+            "id": region_id,
+            "start_key": start.hex().upper(),
+            "end_key": end.hex().upper(),
             "epoch": {"conf_ver": 1, "version": 1},
-            "peers": [{"id": i + 1, "store_id": 1}],
-            "leader": {"id": i + 1, "store_id": 1},
-            "approximate_keys": rows // count,
+            "peers": [{"id": region_id, "store_id": 1}],
+            "leader": {"id": region_id, "store_id": 1},
         }
-        for i in range(count)
+        for region_id, (start, end) in _regions(split_keys)
     ]
-    # refscan's JSON parser accepts only compact JSON.
     return json.dumps({"count": len(regions), "regions": regions}, separators=(",", ":"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bkctl.bench.results import (
+    BKCTL,
     FULL,
     INCREMENTAL,
     READ_ALL,
@@ -12,36 +13,36 @@ from bkctl.bench.results import (
     Findings,
     Ratio,
     Result,
+    Series,
 )
 from bkctl.ui.terminal.human import format_count, format_size
 from bkctl.ui.terminal.output import Page
 
-_LEFT = ("tool", "backup", "codec")
+_LEFT = ("tool", "backup", "codec", "command", "store")
 _MIB = 1 << 20
-_OWN, _PEER = "bkctl", "refscan"
+_PEER = "refscan"
 _BACKUPS = {FULL: "full", INCREMENTAL: "incremental", READ_ALL: "read all"}
 _LEGEND = (
-    "MiB: the peak memory of the largest process. /TOOL: bkctl's speed divided by that tool's. "
-    "*: timed from the start of the program to its exit."
+    "Times are those of whole processes, from start to exit. MiB: the peak memory of the largest "
+    "process. /TOOL: bkctl's speed divided by that tool's."
 )
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 
+_Row = dict[str, str]
+"""The cells of a table row, by column heading."""
+
 
 def print_findings(page: Page, findings: Findings) -> None:
-    """Print a table of results for each store, followed by the notes about skipped tools."""
+    """Print the tables of each store, followed by the notes about skipped tools."""
     for line in (*_about(findings), _LEGEND):
         page.line(line)
     for store in findings.stores:
         page.line("")
         page.line(page.bold(_title(store)))
-        head, *rows = _rows(findings, store)
-        widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
-        for row in (head, *rows):
-            cells = [
-                cell.ljust(width) if name in _LEFT else cell.rjust(width)
-                for name, cell, width in zip(head, row, widths, strict=True)
-            ]
-            page.line("  ".join(cells))
+        _print_table(page, _tool_rows(findings, store))
+        if rows := _command_rows(findings, store):
+            page.line("")
+            _print_table(page, rows)
     if findings.notes:
         page.line("")
     for note in findings.notes:
@@ -49,44 +50,16 @@ def print_findings(page: Page, findings: Findings) -> None:
 
 
 def markdown(findings: Findings) -> str:
-    """Return a Markdown table that compares bkctl with refscan for each store and backup type."""
-    jobs = sorted({result.jobs for result in findings.results if result.tool == _OWN})
-    codec = next((result.codec for result in findings.results if result.tool == _OWN), None)
-    head = ["store", "backup", *(name for count in jobs for name in _heads(count)), "MiB"]
-    lines = [*_about(findings), "", f"| {' | '.join(head)} |"]
-    lines.append("| --- | --- |" + " ---: |" * (len(head) - 2))
+    """Return Markdown tables that compare the commands with backup, and bkctl with refscan."""
+    lines = _about(findings)
     for store in findings.stores:
-        by_backup: dict[str, dict[int, Result]] = {}
-        for result in findings.of(store):
-            if result.tool == _OWN and result.codec == codec:
-                by_backup.setdefault(result.backup, {})[result.jobs] = result
-        for backup, results in by_backup.items():
-            cells = [store.name, _BACKUPS[backup]]
-            for count in jobs:
-                cells += _beside_refscan(findings, results.get(count))
-            largest = max(result.peak for result in results.values())
-            lines.append(f"| {' | '.join([*cells, f'{largest / _MIB:.0f}'])} |")
+        if rows := _command_rows(findings, store):
+            lines += ["", f"**Commands** on {_title(store)}", "", *_markdown_table(rows)]
+    if rows := _backup_rows(findings):
+        lines += ["", "**Backup**", "", *_markdown_table(rows)]
     if findings.notes:
         lines += ["", *(f"- {note}" for note in findings.notes)]
     return "\n".join(lines) + "\n"
-
-
-def _heads(jobs: int) -> tuple[str, str]:
-    workers = "1 worker" if jobs == 1 else f"{jobs} workers"
-    return f"MB/s, {workers}", f"/{_PEER}"
-
-
-def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str]:
-    """Format two table cells: a benchmark result's throughput, and its speed relative to refscan.
-
-    refscan is a C++ reference implementation of the backup. A cell is empty if its value was not
-    measured.
-    """
-    if result is None:
-        return "", ""
-    own = next((each.seconds for each in findings.ratios(result) if each.peer == _PEER), None)
-    speed = f"{result.plain_bytes / result.working.median / 1e6:.0f}"
-    return speed, f"{own.median:.2f} ({own.min:.2f}-{own.max:.2f})" if own else ""
 
 
 def parts(text: str) -> tuple[str, str] | None:
@@ -118,7 +91,9 @@ def _about(findings: Findings) -> list[str]:
         f"bkctl {findings.bkctl}, {findings.started_at}; {machine.get('processor')}, "
         f"{machine.get('cores')} cores{size}, {machine.get('system')}, "
         f"Python {machine.get('python')}.",
-        f"Peers: {', '.join(peers) or 'none'}. Medians of {format_count(findings.runs, 'run')}.",
+        f"Baselines: {', '.join(peers) or 'none'}. "
+        f"Medians of {format_count(findings.runs, 'run')}, "
+        f"with a {'cold' if findings.from_disk else 'warm'} page cache.",
     ]
 
 
@@ -127,34 +102,106 @@ def _title(store: BenchmarkStore) -> str:
     return f"{store.name}: {rows}{format_size(store.size)} in {format_count(store.files, 'file')}"
 
 
-def _rows(findings: Findings, store: BenchmarkStore) -> list[list[str]]:
-    """Return the header and the rows of a store's table, omitting empty columns."""
-    results = findings.of(store)
-    ratios = {id(result): findings.ratios(result) for result in results}
-    peers = list(dict.fromkeys(ratio.peer for each in ratios.values() for ratio in each))
-    columns = [_columns(result, ratios[id(result)], peers) for result in results]
-    names = [name for name in (columns[0] if columns else {}) if any(row[name] for row in columns)]
-    return [names, *([row[name] for name in names] for row in columns)]
+def _headings(rows: Sequence[_Row]) -> list[str]:
+    """Return the headings of the columns that have a value in any row."""
+    return [name for name in (rows[0] if rows else {}) if any(row[name] for row in rows)]
 
 
-def _columns(result: Result, ratios: Sequence[Ratio], peers: Sequence[str]) -> dict[str, str]:
-    working = result.working
-    row = {
-        "tool": result.tool,
-        "backup": _BACKUPS[result.backup],
-        "codec": result.codec or "",
-        "jobs": str(result.jobs),
-        "seconds": "" if result.seconds is None else f"{result.seconds.median:.2f}",
-        "min-max": f"{working.min:.2f}-{working.max:.2f}",
-        "whole*": f"{result.wall.median:.2f}",
-        "records/s": "" if result.kvs is None else format_count(round(result.kvs / working.median)),
-        "MB/s": f"{result.plain_bytes / working.median / 1e6:.1f}",
-        "MiB": f"{result.peak / _MIB:.0f}",
+def _print_table(page: Page, rows: Sequence[_Row]) -> None:
+    widths = {name: max(len(name), *(len(row[name]) for row in rows)) for name in _headings(rows)}
+    for row in ({name: name for name in widths}, *rows):
+        cells = [
+            row[name].ljust(width) if name in _LEFT else row[name].rjust(width)
+            for name, width in widths.items()
+        ]
+        page.line("  ".join(cells))
+
+
+def _markdown_table(rows: Sequence[_Row]) -> list[str]:
+    headings = _headings(rows)
+    rule = ["---" if name in _LEFT else "---:" for name in headings]
+    body = [[row[name].replace("|", "\\|") for name in headings] for row in rows]
+    return [f"| {' | '.join(cells)} |" for cells in (headings, rule, *body)]
+
+
+def _command_rows(findings: Findings, store: BenchmarkStore) -> list[_Row]:
+    """Return a row for a full backup and for each other command; none if there are no others."""
+    results = [each for each in findings.commands if each.store == store.name]
+    rows = [
+        _command_row(each.command, each.jobs, each.kvs, each, findings.relative_cpu(each))
+        for each in results
+    ]
+    if rows and (backup := findings.reference_backup(store.name)):
+        rows.insert(0, _command_row("backup", backup.jobs, backup.kvs or 0, backup, 1))
+    return rows
+
+
+def _command_row(name: str, jobs: int, kvs: int, series: Series, relative: float | None) -> _Row:
+    return {
+        "command": name,
+        "jobs": str(jobs),
+        "pairs": format_count(kvs),
+        "CPU s": f"{series.cpu.median:.2f}",
+        "wall s": f"{series.wall.median:.2f}",
+        "MiB": f"{series.peak / _MIB:.0f}",
+        "CPU per pair / backup": "" if relative is None else f"{relative:.1f}",
     }
-    by_peer = {ratio.peer: ratio for ratio in ratios}
-    for peer in peers:
-        ratio = by_peer.get(peer)
-        own = ratio.seconds if ratio else None
-        row[f"/{peer}"] = f"{own.median:.2f} ({own.min:.2f}-{own.max:.2f})" if own else ""
-        row[f"/{peer}*"] = f"{ratio.wall.median:.2f}" if ratio else ""
-    return row
+
+
+def _tool_rows(findings: Findings, store: BenchmarkStore) -> list[_Row]:
+    """Return a row for each tool and combination of settings that backed up `store`."""
+    results = findings.of(store)
+    peers = list(dict.fromkeys(ratio.peer for each in results for ratio in findings.ratios(each)))
+    return [
+        {
+            "tool": result.tool,
+            "backup": _BACKUPS[result.backup],
+            "codec": result.codec or "",
+            "jobs": str(result.jobs),
+            "wall s": f"{result.wall.median:.2f}",
+            "min-max": f"{result.wall.min:.2f}-{result.wall.max:.2f}",
+            "CPU s": f"{result.cpu.median:.2f}",
+            "MB/s": _speed(result),
+            "MiB": f"{result.peak / _MIB:.0f}",
+            "output MB": _output(result),
+            **{f"/{peer}": _ratio(findings.ratios(result), peer) for peer in peers},
+        }
+        for result in results
+    ]
+
+
+def _backup_rows(findings: Findings) -> list[_Row]:
+    """Return a row for each store and backup type, with bkctl's results for the first codec."""
+    own = [result for result in findings.results if result.tool == BKCTL]
+    groups: dict[tuple[str, str], dict[int, Result]] = {}
+    for result in own:
+        if result.codec == own[0].codec:
+            groups.setdefault((result.store, result.backup), {})[result.jobs] = result
+    rows = []
+    for (store, backup), by_jobs in groups.items():
+        row = {"store": store, "backup": _BACKUPS[backup]}
+        for jobs in sorted({result.jobs for result in own}):
+            found, workers = by_jobs.get(jobs), format_count(jobs, "worker")
+            row[f"MB/s, {workers}"] = _speed(found) if found else ""
+            row[f"/{_PEER}, {workers}"] = _ratio(findings.ratios(found), _PEER) if found else ""
+        last = by_jobs[max(by_jobs)]
+        baseline = findings.baseline(last, _PEER)
+        row["output MB"] = _output(last)
+        row[f"{_PEER} output MB"] = _output(baseline) if baseline else ""
+        row["MiB"] = f"{max(result.peak for result in by_jobs.values()) / _MIB:.0f}"
+        rows.append(row)
+    return rows
+
+
+def _speed(result: Result) -> str:
+    return f"{result.plain_bytes / result.wall.median / 1e6:.0f}"
+
+
+def _output(result: Result) -> str:
+    return f"{result.size / 1e6:.1f}"
+
+
+def _ratio(ratios: Sequence[Ratio], peer: str) -> str:
+    """Format bkctl's speed relative to `peer`, with its range; return "" if it was not measured."""
+    wall = next((ratio.wall for ratio in ratios if ratio.peer == peer), None)
+    return f"{wall.median:.2f} ({wall.min:.2f}-{wall.max:.2f})" if wall else ""

@@ -1,4 +1,4 @@
-"""`bkctl bench`: measures backup speed on this machine."""
+"""`bkctl bench`: measures backup, restore and other commands on this machine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.bench.results import parse_findings
+from bkctl.bench.results import MEASUREMENTS, parse_findings
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.raw_kv import Raw
@@ -26,16 +26,15 @@ if TYPE_CHECKING:
     from bkctl.bench.run import OwnStore
 
 HELP = """\
-Generates test stores (short values, long values, cold variants of both, many versions, mixed
-lengths, small Regions and RawKV data), or uses the store in --db. It takes full and incremental
-backups of them several times, with each codec and number of workers. The same rounds run the
-baselines that are installed: refscan (the same job in C++; $REFSCAN or on the PATH), ldb backup,
-and tar with zstd of the entire directory. The output shows medians and spread, the memory of the
-largest process, and bkctl's speed relative to each baseline, both by the time that the run reports
-and (*) from process start to exit. No files remain except those of --keep and --output. With the
-defaults, this takes a few minutes and a few hundred MB of temporary files.
+Generates test stores, or uses the stores in --db, and backs them up several times with each codec
+and number of workers. The same rounds run the baselines that are installed: refscan (the same job
+in C++ at equal settings; $REFSCAN or on the PATH), ldb backup, and tar with zstd of the entire
+directory. On the first store, they also run restore, verify, export and scan. The output shows the
+wall time and CPU time of whole processes, including start-up, and the memory of the largest one
+(docs/benchmark.md). No files remain except those of --keep and --output. With the defaults, this
+takes a few minutes and a few hundred MB of temporary files.
 
-The store in --db is only read, and should not be written to during the benchmark. Its incremental
+A store in --db is only read, and should not be written to during the benchmark. Its incremental
 backups are measured if you specify --start-ts.
 
 \b
@@ -43,13 +42,14 @@ Example:
   bkctl bench
   bkctl bench --store short,long --codec all --runs 5 --json
   bkctl bench --db /var/lib/tikv --region-map store --start-ts -1h
+  bkctl bench --db orders=/copies/tikv1 --store own,shop --measure verify,export --from-disk
   bkctl bench --output bench.json --chart bench.svg
 
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input;
 129/130/143 interrupted.
 """
-STORES = ("short", "long", "cold", "cold-long", "versions", "mixed", "regions", "raw")
+STORES = ("shop", "short", "long", "cold", "cold-long", "versions", "mixed", "regions", "raw")
 _OWN, _ALL = "own", "all"
 _CODECS = ("zstd", "lz4", "snappy", "none")
 _MAX_JOBS = 1024
@@ -60,12 +60,12 @@ Stores = Annotated[
         "--store",
         metavar="KIND,...",
         help=(
-            "Kinds of generated store to benchmark, separated by commas. The kinds are short "
-            "(100-byte values), long (1 KiB values), cold and cold-long (the same two, "
-            "zstd-compressed and without recent writes), versions (several versions per row), "
-            "mixed (varying lengths), regions (many small Regions) and raw (RawKV). The kind "
-            "'own' is the store in --db. Default: 'own' if --db is set, otherwise all generated "
-            "stores."
+            "Kinds of generated store to benchmark, separated by commas. The kinds are shop (three "
+            "TiDB tables with indexes), short (100-byte values), long (1 KiB values), cold and "
+            "cold-long (the same two, zstd-compressed and without recent writes), versions "
+            "(several versions per row), mixed (varying lengths), regions (many small Regions) "
+            "and raw (RawKV). The kind 'own' stands for the stores in --db, which are measured "
+            "first. Default: 'own' if --db is set, otherwise all generated stores."
         ),
     ),
 ]
@@ -78,7 +78,7 @@ Rows = Annotated[
         help=(
             "Number of rows to generate in each test store. Some kinds of store (see --store) "
             "get fewer rows: 1/2 of N for mixed, 1/3 for versions, 1/8 for long and cold-long, "
-            "and 1/10 for regions."
+            "and 1/10 for regions. shop gets N/3 orders, and about 1.1 N rows in all."
         ),
     ),
 ]
@@ -105,6 +105,28 @@ JobCounts = Annotated[
         "--jobs",
         metavar="N,...",
         help="Numbers of worker processes to benchmark, separated by commas.",
+    ),
+]
+Measure = Annotated[
+    str,
+    options.option(
+        "--measure",
+        metavar="WHAT,...",
+        help=(
+            "What to measure, separated by commas: full, incremental, copies (ldb and tar), "
+            "restore, verify, export, scan, or all. Full backups are always measured. The last "
+            "four run only on the first store, with the highest number in --jobs."
+        ),
+    ),
+]
+FromDisk = Annotated[
+    bool,
+    options.option(
+        "--from-disk",
+        help=(
+            "Evict the store's and the backup's files from the page cache before each run. "
+            "No other files are affected."
+        ),
     ),
 ]
 Keep = Annotated[
@@ -144,11 +166,16 @@ PageFile = Annotated[
         ),
     ),
 ]
-
-
 Db = Annotated[
-    Path | None,
-    options.option("--db", metavar="PATH", help="Benchmark backups of this existing TiKV store."),
+    list[Path] | None,
+    options.option(
+        "--db",
+        metavar="[NAME=]PATH",
+        help=(
+            "Benchmark this existing TiKV store, which the results call NAME. Repeat the option "
+            "to measure several stores, one after the other."
+        ),
+    ),
 ]
 
 
@@ -159,6 +186,8 @@ def bench(
     runs: Runs = 3,
     codec: Codec = "zstd",
     jobs: JobCounts = "1,2",
+    measure: Measure = _ALL,
+    from_disk: FromDisk = False,
     db: Db = None,
     region_map: RegionMapFrom = None,
     window: Window,
@@ -172,9 +201,7 @@ def bench(
     progress: options.Progress = options.ProgressMode.AUTO,
     answer: Output,
 ) -> None:
-    """Run `bkctl bench`: measure backup speed, or load saved measurements (--from), and print the
-    results.
-    """
+    """Run `bkctl bench`: measure, or load saved measurements (--from), and print the results."""
     from bkctl.bench.run import BenchRequest, run_bench
     from bkctl.bench.stores import KINDS
 
@@ -186,35 +213,41 @@ def bench(
         _show(_load(earlier), output, chart, page, as_json=answer.json)
         return
     words = _chosen("--store", store, [*STORES, _OWN]) or ([_OWN] if db else list(STORES))
+    has_own = _OWN in words and (bool(db) or _ALL not in _words(store))
     request = BenchRequest(
         kinds=tuple(kind for kind in KINDS if kind.word in words),
-        own=_own_store(db, region_map, window, raw) if _OWN in words else None,
+        own=_own_stores(db, region_map, window, raw) if has_own else (),
+        measurements=tuple(_chosen("--measure", measure, MEASUREMENTS)),
         rows=rows,
         runs=runs,
         codecs=tuple(_chosen("--codec", codec, _CODECS)),
         jobs=_job_counts(jobs),
         work_dir=work_dir,
         keep=keep,
+        from_disk=from_disk,
     )
     with _watcher(progress.value) as watcher:
         findings = run_bench(request, watcher)
     _show(findings, output, chart, page, as_json=answer.json)
 
 
+def _words(text: str | None) -> list[str]:
+    return [word.strip() for word in (text or "").split(",") if word.strip()]
+
+
 def _chosen(name: str, text: str | None, known: Sequence[str]) -> list[str]:
     """Parse the comma-separated value `text` of the option `name` into a list of words.
 
-    Each word must be in `known`, or UsageError is raised. The word "all" stands for all of `known`
-    except "own", the choice that benchmarks the user's own store.
+    Each word must be in `known`, or UsageError is raised. The word "all" stands for all of `known`.
     """
-    words = [word.strip() for word in (text or "").split(",") if word.strip()]
+    words = _words(text)
     for word in words:
         if word not in known and word != _ALL:
             raise UsageError(
                 f"{name} {word}: unknown value; choose from {', '.join(known)}, or all"
             )
     if _ALL in words:
-        return [word for word in known if word != _OWN]
+        return list(known)
     if text is not None and not words:
         raise UsageError(f"{name} is empty; choose from {', '.join(known)}, or all")
     return list(dict.fromkeys(words))
@@ -230,19 +263,43 @@ def _job_counts(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(map(int, words)))
 
 
-def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw) -> OwnStore:
+def _own_stores(
+    db: list[Path] | None, region_map: str | None, window: Window, raw: Raw
+) -> tuple[OwnStore, ...]:
     from bkctl.bench.run import OwnStore
 
     raw.family()
     window.check()
-    return OwnStore(
-        db=options.required("--db", db),
-        region_map=region_map or "store",
-        is_raw=raw.raw,
-        family=raw.cf,
-        start_ts=None if raw.raw else window.start or None,
-        end_ts=window.end,
+    return tuple(
+        OwnStore(
+            name=name,
+            db=path,
+            region_map=region_map or "store",
+            is_raw=raw.raw,
+            family=raw.cf,
+            start_ts=None if raw.raw else window.start or None,
+            end_ts=window.end,
+        )
+        for name, path in _named_stores(options.required("--db", db or None)).items()
     )
+
+
+def _named_stores(values: Sequence[Path]) -> dict[str, Path]:
+    """Parse the values of --db, each PATH or NAME=PATH, and return the paths by name."""
+    from bkctl.bench.stores import KINDS
+
+    # An environment variable is split at colons, which the name of a directory can also contain.
+    if os.path.isdir(whole := os.pathsep.join(map(str, values))):
+        values = [Path(whole)]
+    stores: dict[str, Path] = {}
+    for number, value in enumerate(values, 1):
+        name, _, path = str(value).partition("=")
+        if not (name and path) or os.sep in name or os.path.isdir(value):
+            name, path = "own store" if len(values) == 1 else f"own store {number}", str(value)
+        if name in stores or any(name == kind.name for kind in KINDS):
+            raise UsageError(f"--db {value}: another store is called {name}; choose another name")
+        stores[name] = Path(os.path.expanduser(path))
+    return stores
 
 
 def _watcher(mode: str) -> SilentWatcher:
@@ -310,7 +367,7 @@ def _show(
 
     with users_own_files():
         if output is not None:
-            output.write_text(json.dumps(findings.to_json_dict(), indent=1) + "\n", "utf-8")
+            output.write_text(findings.to_json_text(), "utf-8")
         if chart is not None:
             chart.write_text(draw(findings), "utf-8")
         if page is not None:

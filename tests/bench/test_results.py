@@ -12,12 +12,14 @@ from bkctl.bench.chart import draw
 from bkctl.bench.results import (
     BenchmarkRun,
     BenchmarkStore,
+    CommandResult,
     Findings,
     Result,
     parse_findings,
 )
 from bkctl.bench.table import BEGIN, END, markdown, parts, put_into
 from bkctl.errors import UsageError
+from tests.support.oracles import ROOT
 
 
 def result(tool: str, times: list[float], **changes: Any) -> Result:
@@ -54,6 +56,7 @@ FINDINGS = Findings(
         result("refscan", [1.0, 2.0, 1.5], codec="lz4"),
         result("tar", [], codec=None, kvs=None, runs=without_own_time([6.0, 6.0, 6.0])),
     ),
+    commands=(CommandResult("scan", "short values", 1, 100, runs=without_own_time([2.0] * 3)),),
 )
 
 
@@ -73,7 +76,7 @@ def test_another_tool_is_compared_only_with_equivalent_runs() -> None:
 
 
 def test_results_survive_a_json_round_trip() -> None:
-    document = json.loads(json.dumps(FINDINGS.to_json_dict()))
+    document = json.loads(FINDINGS.to_json_text())
     assert parse_findings(document) == FINDINGS
     first = document["results"][0]
     assert first["seconds"] == {"median": 2.0, "min": 1.0, "max": 4.0, "runs": [2.0, 1.0, 4.0]}
@@ -81,6 +84,19 @@ def test_results_survive_a_json_round_trip() -> None:
     assert first["bytes_per_second"] == 2_000_000.0
     assert first["ratios"]["refscan"]["seconds"] == {"median": 0.75, "min": 0.375, "max": 2.0}
     assert document["results"][-1]["seconds"] is None
+    assert document["commands"][0]["relative_cpu"] == (2.0 / 100) / (4.0 / 1000)
+
+
+def test_a_file_of_an_earlier_release_is_read() -> None:
+    document = json.loads(FINDINGS.to_json_text())
+    del document["commands"], document["from_disk"]
+    assert parse_findings(document).results == FINDINGS.results
+
+
+def test_the_benchmark_page_shows_the_published_results() -> None:
+    findings = parse_findings(json.loads((ROOT / "docs/benchmark.json").read_text()))
+    page = (ROOT / "docs/benchmark.md").read_text()
+    assert put_into(page, findings) == page, "run `make bench-docs`"
 
 
 Damage = Callable[[dict[str, Any]], object]
@@ -100,6 +116,8 @@ Damage = Callable[[dict[str, Any]], object]
         lambda top: top["results"][0].pop("wall"),
         lambda top: top["results"][0]["wall"].update(runs=[1, 0, 1]),
         lambda top: top["results"][0]["wall"].update(runs=[1, "2", 1]),
+        lambda top: top["commands"][0].pop("kvs"),
+        lambda top: top["commands"][0].update(peaks=[1]),
     ],
 )
 def test_an_invalid_result_is_refused(damage: Damage) -> None:
@@ -118,7 +136,7 @@ def test_another_document_is_refused(document: object) -> None:
 def test_the_chart_is_well_formed_and_names_what_it_shows() -> None:
     root = ElementTree.fromstring(draw(FINDINGS))
     texts = [element.text or "" for element in root.iter("{http://www.w3.org/2000/svg}text")]
-    for label in ("short values, zstd", "short values, lz4", "bkctl x1", "refscan x2", "2.0"):
+    for label in ("short values, to zstd", "short values, to lz4", "bkctl x1", "refscan x2", "1.3"):
         assert label in texts
     bars = list(root.iter("{http://www.w3.org/2000/svg}rect"))
     assert len(bars) == 1 + 5  # the ground, and one for each full backup
@@ -144,9 +162,10 @@ def test_a_page_without_both_markers_cannot_take_a_table(page: str) -> None:
     assert parts(page) is None
 
 
-def test_markdown_has_rows_of_one_width_and_every_note() -> None:
-    text = markdown(FINDINGS)
-    widths = {line.count("|") for line in text.splitlines() if line.startswith("|")}
-    assert len(widths) == 1
-    assert "- ldb is not on this machine" in text
-    assert "0.75 (0.38-2.00)" in text
+def test_markdown_compares_whole_processes_and_has_every_note() -> None:
+    lines = markdown(FINDINGS).splitlines()
+    assert "| backup | 1 | 1,000 | 4.00 | 3.00 | 5 | 1.0 |" in lines
+    assert "| scan | 1 | 100 | 2.00 | 2.00 | 1 | 5.0 |" in lines
+    assert "| short values | full | 1 | 0.83 (0.50-1.50) | 0.0 | 0.0 | 5 |" in lines
+    assert "| short values | incremental | 2 |  | 0.0 |  | 5 |" in lines
+    assert "- ldb is not on this machine" in lines

@@ -29,7 +29,7 @@ from bkctl.store.open_store import Source, SourceOptions
 from tests.support.console import bkctl
 from tests.support.soak import some
 
-ROWS = 3000
+ROWS = 1000
 BY_WORD = {kind.word: kind for kind in KINDS}
 
 
@@ -114,7 +114,7 @@ def test_raw_pairs(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "word", some("cold-long", "mixed", "regions", "raw", soak=("short", "long", "cold", "versions"))
+    "word", some("mixed", "raw", soak=("short", "long", "cold", "cold-long", "versions", "regions"))
 )
 def test_backups_of_a_generated_store_are_valid(word: str, tmp_path: Path) -> None:
     kind = BY_WORD[word]
@@ -144,8 +144,8 @@ def test_an_incremental_backup_leaves_the_lower_level_unread(tmp_path: Path) -> 
 
 
 def test_sst_files_are_split_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stores, "_FILE_BYTES", 100_000)
-    monkeypatch.setattr(stores, "_CHUNK_ROWS", 500)
+    monkeypatch.setattr(stores, "_FILE_BYTES", 20_000)
+    monkeypatch.setattr(stores, "_CHUNK_ROWS", 200)
     path = made(BY_WORD["short"], tmp_path)
     assert len(list(path.glob("*.sst"))) > 4
     assert len(records(path, "write")) == ROWS
@@ -167,4 +167,4 @@ def test_the_smallest_store_has_one_row_per_region(tmp_path: Path) -> None:
     path = made(kind, tmp_path, MIN_ROWS)
     document = json.loads(region_map_of(path).read_text())
     assert document["count"] == len(document["regions"]) == REGIONS
-    assert report(path, tmp_path / "repository")["total_kvs"] == MIN_ROWS
+    assert len(records(path, "write")) == MIN_ROWS

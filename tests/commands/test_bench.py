@@ -13,17 +13,17 @@ import pytest
 
 from bkctl.bench.measure import CommandFailedError, Measured, run_measured
 from bkctl.bench.results import parse_findings
-from bkctl.bench.stores import END_TS, INCREMENT_TS, KINDS, make_store, region_map_of
+from bkctl.bench.stores import KINDS
 from bkctl.bench.table import BEGIN, END
 from examples.make_store import make_store as make_sample
-from tests.bench.peers import write_directory_peers, write_refscan, write_script
+from tests.bench.peers import StubBkctl, write_directory_peers, write_refscan, write_script
 from tests.conftest import SampleStore
 from tests.support.console import Outcome, bkctl
+from tests.support.oracles import bench_tool
 from tests.support.soak import some
 
-pytestmark = pytest.mark.thorough
-
-QUICK = ("--rows", 40, "--runs", 1, "--codec", "none", "--jobs", 1, "--progress", "none")
+SMALL = ("--rows", 40, "--runs", 1, "--codec", "none", "--jobs", 1, "--progress", "none")
+QUICK = (*SMALL, "--measure", "incremental,copies")
 
 
 @pytest.fixture
@@ -54,46 +54,35 @@ def run(work: Path, peers: Path) -> Callable[..., Outcome]:
     return call
 
 
+def replace_bkctl(monkeypatch: pytest.MonkeyPatch, run: Callable[[Sequence[object]], str]) -> None:
+    """Let `run` produce the output of the measured bkctl commands, with times of no meaning."""
+
+    def measured(name: str, command: Sequence[object], *others: Any) -> Measured:
+        if not name.startswith("bkctl "):
+            return run_measured(name, command, *others)
+        return Measured(wall=1.0, cpu=1.0, peak=10 << 20, stdout=run(command[3:]))
+
+    monkeypatch.setattr("bkctl.bench.measure.run_measured", measured)
+
+
 @pytest.fixture
 def here(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Has the backups that are measured run in this process, with times of no meaning."""
+    """Runs the measured bkctl commands in this process."""
 
-    def measured(name: str, command: Sequence[object], folder: Path) -> Measured:
-        _, *module = command[:3]
-        if module != ["-m", "bkctl"]:
-            return run_measured(name, command, folder)
-        done = bkctl(*command[3:])
+    def run(arguments: Sequence[object]) -> str:
+        done = bkctl(*arguments)
         if done.code:
-            raise CommandFailedError(name, done.code, done.stdout, done.stderr)
-        return Measured(wall=1.0, cpu=1.0, peak=10 << 20, stdout=done.stdout)
+            raise CommandFailedError(f"bkctl {arguments[0]}", done.code, done.stdout, done.stderr)
+        return done.stdout
 
-    for module in ("run", "comparison"):
-        monkeypatch.setattr(f"bkctl.bench.{module}.run_measured", measured)
+    replace_bkctl(monkeypatch, run)
 
 
-def contents(tmp_path: Path) -> list[str]:
-    """What refscan would find in the store of short values, in full and of the last hour."""
-    path = tmp_path / "same"
-    make_store(KINDS[0], 40, path)
-    found = []
-    for start_ts in (0, INCREMENT_TS):
-        outcome = bkctl(
-            "backup",
-            "--db",
-            path,
-            "--region-map",
-            region_map_of(path),
-            "--end-ts",
-            END_TS,
-            "--storage",
-            tmp_path / "same-backups",
-            "--start-ts",
-            start_ts,
-            "--json",
-        )
-        report = outcome.document
-        crc = int(report["crc64xor"], 16)
-        found.append(f"{report['total_kvs']} {report['total_bytes']} {crc}")
+@pytest.fixture
+def stub(monkeypatch: pytest.MonkeyPatch) -> StubBkctl:
+    """Replaces the measured bkctl commands, for tests that are not about their work."""
+    found = StubBkctl()
+    replace_bkctl(monkeypatch, found)
     return found
 
 
@@ -104,8 +93,8 @@ def by_tool(document: Any) -> dict[str, list[Any]]:
     return found
 
 
-@pytest.mark.usefixtures("here")
-@pytest.mark.parametrize("words", some("cold-long,raw", soak=("all",)))
+@pytest.mark.usefixtures("stub")
+@pytest.mark.parametrize("words", ["cold-long,raw", "all"])
 def test_kinds_of_stores_are_measured(run: Callable[..., Outcome], words: str) -> None:
     kinds = [kind for kind in KINDS if words == "all" or kind.word in words.split(",")]
     outcome = run(*QUICK, "--json", *(() if words == "all" else ("--store", words)))
@@ -113,21 +102,22 @@ def test_kinds_of_stores_are_measured(run: Callable[..., Outcome], words: str) -
     document = outcome.document
     assert [store["name"] for store in document["stores"]] == [kind.name for kind in kinds]
     assert [(each["store"], each["backup"]) for each in document["results"]] == [
-        (name, backup)
-        for name in (kind.name for kind in kinds if not kind.is_raw)
+        (kind.name, backup)
+        for kind in kinds
         for backup in ("full", "incremental", "incremental_read_all")
-    ] + [("raw", "full")]
+        if backup == "full" or kind.word not in ("shop", "raw")
+    ]
     assert document["peers"] == {}
     assert [note.split()[0] for note in document["notes"]] == ["refscan", "ldb", "tar"]
     parse_findings(document)
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("stub")
 def test_baselines_run_in_the_same_rounds_outside_the_store(
     run: Callable[..., Outcome], peers: Path, tmp_path: Path
 ) -> None:
     write_directory_peers(peers)
-    write_refscan(peers, *contents(tmp_path))
+    write_refscan(peers, StubBkctl.FULL, StubBkctl.INCREMENTAL)
     output, chart = tmp_path / "bench.json", tmp_path / "bench.svg"
     outcome = run(
         *QUICK, "--runs", 2, "--store", "short", "--output", output, "--chart", chart
@@ -135,6 +125,7 @@ def test_baselines_run_in_the_same_rounds_outside_the_store(
     assert outcome.code == 0, outcome.stderr
     assert "short values: 40 rows" in outcome.stdout
     assert "/refscan" in outcome.stdout
+    assert "output MB" in outcome.stdout
     document = json.loads(output.read_text())
     found = by_tool(document)
     assert {tool: len(results) for tool, results in found.items()} == {
@@ -156,7 +147,7 @@ def test_baselines_run_in_the_same_rounds_outside_the_store(
     ElementTree.fromstring(chart.read_text())
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("stub")
 def test_a_failing_baseline_is_skipped_with_a_note(
     run: Callable[..., Outcome], peers: Path
 ) -> None:
@@ -170,8 +161,8 @@ def test_a_failing_baseline_is_skipped_with_a_note(
     assert f"bkctl: {note}\n" in outcome.stderr
 
 
-@pytest.mark.usefixtures("here")
-@pytest.mark.parametrize("says", some("40 4760", soak=("1 2 3", "nothing")))
+@pytest.mark.usefixtures("stub")
+@pytest.mark.parametrize("says", ["40 4000", "40 4000 18", "nothing"])
 def test_a_baseline_with_different_results_is_not_compared(
     run: Callable[..., Outcome], peers: Path, says: str
 ) -> None:
@@ -182,41 +173,120 @@ def test_a_baseline_with_different_results_is_not_compared(
     assert any("refscan is left out" in note for note in outcome.document["notes"])
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("here")
 def test_an_existing_store_is_measured_and_only_read(
     run: Callable[..., Outcome], peers: Path, sample_store: SampleStore
 ) -> None:
     write_directory_peers(peers)
+    (peers / "refscan").symlink_to(bench_tool("refscan"))
     before = {path.name: path.stat().st_mtime_ns for path in sample_store.path.iterdir()}
-    counts = sample_store.made.full_at_mid
-    own = ("--db", sample_store.path, "--region-map", sample_store.region_map)
-    outcome = run(*QUICK, *own, "--end-ts", "2026-01-01T01:00:00Z", "--json")
-    assert outcome.code == 0, outcome.stderr
-    full = by_tool(outcome.document)["bkctl"]
-    assert [(each["store"], each["kvs"]) for each in full] == [("own store", counts.kvs)]
-    assert set(by_tool(outcome.document)) == {"bkctl", "ldb", "tar"}
-    assert before == {path.name: path.stat().st_mtime_ns for path in sample_store.path.iterdir()}
-    assert str(sample_store.path) not in outcome.stdout
-
-
-@pytest.mark.usefixtures("here")
-def test_an_incremental_backup_of_an_existing_store(
-    run: Callable[..., Outcome], sample_store: SampleStore
-) -> None:
     own = ("--db", sample_store.path, "--region-map", sample_store.region_map)
     window = ("--start-ts", "2026-01-01T01:00:00Z", "--end-ts", "2026-01-01T02:00:00Z")
     outcome = run(*QUICK, *own, *window, "--json")
     assert outcome.code == 0, outcome.stderr
-    kvs = {each["backup"]: each["kvs"] for each in outcome.document["results"]}
-    made = sample_store.made
-    changed = made.incremental.kvs
-    assert kvs == {
-        "full": made.full_at_end.kvs,
-        "incremental": changed,
-        "incremental_read_all": changed,
+    found, made = by_tool(outcome.document), sample_store.made
+    assert set(found) == {"bkctl", "refscan", "ldb", "tar"}
+    assert [(each["store"], each["backup"], each["kvs"]) for each in found["bkctl"]] == [
+        ("own store", "full", made.full_at_end.kvs),
+        ("own store", "incremental", made.incremental.kvs),
+        ("own store", "incremental_read_all", made.incremental.kvs),
+    ]
+    assert before == {path.name: path.stat().st_mtime_ns for path in sample_store.path.iterdir()}
+    assert str(sample_store.path) not in outcome.stdout
+
+
+@pytest.mark.thorough
+@pytest.mark.usefixtures("here")
+def test_every_other_command_works_on_the_generated_tables(run: Callable[..., Outcome]) -> None:
+    outcome = run(*SMALL, "--store", "shop", "--rows", 300, "--json")
+    assert outcome.code == 0, outcome.stderr
+    (backup,) = outcome.document["results"]
+    assert {each["command"]: each["kvs"] for each in outcome.document["commands"]} == {
+        "restore --to": backup["kvs"],
+        "verify --level deep": backup["kvs"],
+        "verify --against": backup["kvs"],
+        "export --format csv": 325,
+        "export --format parquet": 325,
+        "export --db --format parquet": 325,
+        "scan --json": 100,
     }
 
 
+def test_named_stores_come_first_and_only_the_first_has_other_commands(
+    run: Callable[..., Outcome], stub: StubBkctl, sample_store: SampleStore
+) -> None:
+    own = ("--db", f"real, one={sample_store.path}", "--db", sample_store.path)
+    measure = ("--measure", "export,scan", "--jobs", "2,1")
+    outcome = run(*SMALL, *own, *measure, "--store", "short,own", "--json")
+    document = outcome.document
+    names = ["real, one", "own store 2", "short values"]
+    assert [each["name"] for each in document["stores"]] == names
+    assert {each["backup"] for each in document["results"]} == {"full"}
+    assert [
+        (each["store"], each["jobs"], each["relative_cpu"]) for each in document["commands"]
+    ] == [
+        *[("real, one", 2, 2.0)] * 3,
+        ("real, one", 1, 4.0),
+    ]
+    assert document["notes"] == ["refscan is not on this machine"]
+    assert str(sample_store.path) not in outcome.stdout
+
+
+@pytest.mark.usefixtures("stub")
+def test_all_stores_include_the_existing_one(
+    run: Callable[..., Outcome], sample_store: SampleStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.bench.stores.KINDS", KINDS[-1:])
+    document = run(*QUICK, "--db", sample_store.path, "--store", "all", "--json").document
+    assert [each["name"] for each in document["stores"]] == ["own store", "raw"]
+
+
+def test_a_failing_command_is_left_out_with_a_note_that_has_no_path(
+    run: Callable[..., Outcome], stub: StubBkctl
+) -> None:
+    stub.exit_codes["restore"], stub.tables = 1, []
+    outcome = run(
+        *SMALL, "--store", "raw", "--measure", "restore,export,scan", "--runs", 2, "--json"
+    )
+    assert [each["command"] for each in outcome.document["commands"]] == ["scan --json"]
+    assert outcome.document["notes"][1:] == [
+        "raw: export is left out: the store has no TiDB tables",
+        "raw: restore --to is left out: bkctl restore ended with exit code 1: "
+        "cannot use WORK_DIR/backup",
+    ]
+
+
+def test_a_backup_that_fails_verification_is_an_error(
+    run: Callable[..., Outcome], stub: StubBkctl
+) -> None:
+    stub.exit_codes["verify"] = 5
+    outcome = run(*SMALL, "--store", "raw")
+    assert outcome.code == 1
+    assert "verify --level deep rejected the backup of raw" in outcome.stderr
+
+
+def test_the_inputs_of_every_measured_run_are_evicted(
+    run: Callable[..., Outcome], stub: StubBkctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.bench.run.evict", lambda path: stub.calls.append([f"-{path.name}"]))
+    outcome = run(*SMALL, "--store", "raw", "--measure", "scan", "--from-disk")
+    assert "with a cold page cache" in outcome.stdout
+    steps = " ".join(call[0] for call in stub.calls)
+    assert steps == "ranges backup show -raw -run backup -raw -backup scan"
+
+
+@pytest.mark.usefixtures("stub")
+def test_a_store_in_use_is_not_evicted(
+    run: Callable[..., Outcome], sample_store: SampleStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.bench.run.is_in_use", lambda path: path == sample_store.path)
+    outcome = run(*QUICK, "--db", sample_store.path, "--from-disk")
+    assert outcome.code == 2
+    assert "the store is in use" in outcome.stderr
+
+
+@pytest.mark.thorough
 @pytest.mark.usefixtures("here")
 def test_a_store_whose_backup_fails_is_an_error(
     run: Callable[..., Outcome], tmp_path: Path
@@ -234,6 +304,7 @@ def test_a_store_whose_backup_fails_is_an_error(
     assert "key_is_locked: " in last
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("here")
 def test_a_damaged_store_is_an_error(
     run: Callable[..., Outcome], sample_store: SampleStore, flip_bytes: Callable[..., None]
@@ -251,12 +322,14 @@ def test_a_damaged_store_is_an_error(
 @pytest.mark.parametrize(
     ("args", "says"),
     [
-        (["--store", "shorts"], "--store shorts: unknown value; choose from short, long"),
+        (["--store", "shorts"], "--store shorts: unknown value; choose from shop, short"),
         (["--store", ""], "--store is empty"),
         (["--codec", "gzip"], "--codec gzip: unknown value; choose from zstd"),
         (["--jobs", "1,x"], "--jobs 1,x is invalid; specify a comma-separated list"),
         (["--jobs", "0"], "--jobs 0 is invalid; specify a comma-separated list"),
         (["--store", "own"], "--db is missing"),
+        (["--measure", "speed"], "--measure speed: unknown value; choose from full"),
+        (["--db", "a=/x", "--db", "a=/y"], "--db a=/y: another store is called a"),
         (["--db", "/nonexistent", "--region-map", "none"], "/nonexistent: no such directory"),
         (["--output", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
         (["--page", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
@@ -292,7 +365,7 @@ def test_no_place_for_temporary_files(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("stub")
 def test_stores_are_kept_where_asked(work: Path, peers: Path) -> None:
     outcome = bkctl(
         "bench",
@@ -311,16 +384,17 @@ def test_stores_are_kept_where_asked(work: Path, peers: Path) -> None:
     assert (folder / "raw.regions.json").exists()
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("stub")
 def test_earlier_results_are_shown_and_drawn_again(
     run: Callable[..., Outcome], tmp_path: Path
 ) -> None:
     first, page, chart = (tmp_path / name for name in ("first.json", "page.md", "chart.svg"))
     page.write_text(f"# Page\n{BEGIN}\n{END}\n")
-    measured = run(*QUICK, "--store", "raw", "--output", first)
+    measured = run(*SMALL, "--store", "raw", "--output", first)
     again = run("--from", first, "--page", page, "--chart", chart)
     assert (again.code, again.stdout) == (0, measured.stdout)
     assert "| raw | full | " in page.read_text()
+    assert "| scan --json | 1 | 10 | 1.00 | 1.00 | 10 | 4.0 |" in page.read_text()
     ElementTree.fromstring(chart.read_text())
     assert run("--from", first, "--json").document == json.loads(first.read_text())
 
@@ -347,7 +421,7 @@ def test_a_page_without_markers_is_refused_immediately(
     assert BEGIN in outcome.stderr
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("stub")
 def test_progress_in_lines(work: Path, peers: Path) -> None:
     outcome = bkctl(
         "bench",
@@ -361,9 +435,10 @@ def test_progress_in_lines(work: Path, peers: Path) -> None:
         env={"PATH": str(peers), "REFSCAN": ""},
     )
     assert "raw: making 40 rows (step 1 of 1)\n" in outcome.stderr
-    assert "raw: once to warm up (step 1 of 2)\n" in outcome.stderr
+    assert "raw: once to warm up (step 1 of 1)\n" in outcome.stderr
 
 
+@pytest.mark.usefixtures("stub")
 def test_progress_on_a_terminal(work: Path, peers: Path) -> None:
     outcome = bkctl(
         "bench",
@@ -380,6 +455,7 @@ def test_progress_on_a_terminal(work: Path, peers: Path) -> None:
     assert "raw: making 40 rows" in outcome.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGINT, 130), soak=((signal.SIGTERM, 143),))
 )

@@ -63,33 +63,27 @@ def require_tool(name: str) -> Path:
 
 
 def bench_tool(name: str) -> Path:
-    """One of the native tools, built from the shared sources once for all test processes.
+    """Return a native tool, built once for all test processes: refscan, or one of the shared ones.
 
-    The cache is keyed by the sources, so it never serves an old build; a build that was broken off
-    leaves nothing in it. Skips the test where the tools cannot be built.
+    The cache is keyed by the source, so it never serves an old build; a build that was broken off
+    leaves nothing in it. Skips the test where the tool cannot be built.
     """
-    source = require_shared() / "bench"
+    is_ours = name == "refscan"
+    folder = ROOT / "examples" / "benchmark" if is_ours else require_shared() / "bench"
     for needed in ("make", "g++"):
         if shutil.which(needed) is None:
             pytest.skip(f"{name} cannot be built here: {needed} is not installed")
-    digest = hashlib.sha256()
-    for file in sorted(source.iterdir()):
-        digest.update(file.name.encode() + b"\0" + file.read_bytes())
+    digest = hashlib.sha256((folder / f"{name}.cc").read_bytes())
     out = Path(tempfile.gettempdir()) / f"bkctl-bench-{digest.hexdigest()[:16]}"
     out.mkdir(exist_ok=True)
     with (out / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (out / name).exists():
-            _build(source, out, name)
+            with tempfile.TemporaryDirectory(dir=out) as fresh:
+                tool = Path(fresh) / name
+                where = [ROOT, f"BASELINE={tool}"] if is_ours else [folder, f"OUT={fresh}"]
+                made = subprocess.run(["make", "-C", *where, tool], capture_output=True, text=True)
+                if made.returncode != 0:
+                    pytest.skip(f"{name} cannot be built here: {made.stderr.strip()[-200:]}")
+                tool.rename(out / name)
     return out / name
-
-
-def _build(source: Path, out: Path, name: str) -> None:
-    with tempfile.TemporaryDirectory(dir=out) as fresh:
-        made = subprocess.run(
-            ["make", "-C", str(source), f"OUT={fresh}"], capture_output=True, text=True
-        )
-        if made.returncode != 0:
-            pytest.skip(f"{name} cannot be built here: {made.stderr.strip()[-200:]}")
-        for tool in Path(fresh).iterdir():
-            tool.rename(out / tool.name)

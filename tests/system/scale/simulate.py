@@ -226,7 +226,7 @@ def count_messages(folder: Path, regions: int, jobs: int) -> tuple[Wire, Report]
     """Back up a small store of so many regions to noop storage, and count the messages."""
     store = folder / "store"
     if not store.exists():
-        make_store(KINDS[0], _ROWS, store)
+        make_store(next(kind for kind in KINDS if kind.word == "short"), _ROWS, store)
     rows_of_table = _ROWS // 10
     cuts = [divmod(_ROWS * n // regions, rows_of_table) for n in range(1, regions)]
     bounds = [b"", *(encode(row_key(table, row)) for table, row in cuts), b""]

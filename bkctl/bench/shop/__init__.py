@@ -1,0 +1,1 @@
+"""Generate the TiDB tables of an online shop, as key-value pairs."""

@@ -1,0 +1,1 @@
+"""Programs for repeating the published benchmark; see docs/benchmark.md."""
