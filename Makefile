@@ -63,11 +63,12 @@ $(BASELINE): examples/benchmark/refscan.cc
 
 # The baseline runs only if it has been built.
 bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --runs 5"
-	PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
+	PYTHONDONTWRITEBYTECODE= PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
 
 # IMPORTED and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
 bench-publish: $(STAMP) $(BASELINE)  ## measure docs/benchmark.json, on a quiet machine
-	REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json \
+	PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench \
+		--output docs/benchmark.json \
 		--db "real tables, as imported=$(IMPORTED)" \
 		--db "real tables, compacted to LZ4=$(COMPACTED)" \
 		--store own,shop,versions --rows 3000000 \
