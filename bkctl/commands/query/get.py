@@ -26,11 +26,11 @@ from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator
 
     from bkctl.codec.cipher import Cipher
-    from bkctl.repository.read.chain_reader import Answer, ChainReader
-    from bkctl.repository.read.row_decoder import Entry
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.row_decoder import RowReader
     from bkctl.tidb.schema.named_keys import NamedKeys
 
 HELP = """\
@@ -154,7 +154,7 @@ def get(
         if is_found and value_only:
             sys.stdout.buffer.write(answer.value or b"")
             return
-        entry = next(with_rows(reader, [answer]))
+        entry = row_reader(reader).entry(answer)
     if output.json:
         print_json(answers.answer_document(entry, reader.end_ts))
     elif is_found:
@@ -215,24 +215,23 @@ def open_reader(
         yield reader
 
 
-def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
-    """Yield each key-value pair in `found` together with the TiDB row that it decodes to, if any.
+def row_reader(reader: ChainReader) -> RowReader:
+    """Return a decoder of the TiDB rows that are read from the backup chain `reader`.
 
-    `reader` is the backup chain that the pairs were read from, and supplies the table schemas. If a
-    table's rows cannot be decoded, the reason is logged once. As a side effect, later messages show
-    the backup's table names instead of table IDs.
+    If a table's rows cannot be decoded, the reason is logged once. As a side effect, later messages
+    show the backup's table names instead of table IDs.
     """
     from bkctl.repository.read.row_decoder import RowReader
 
     naming.use(reader.found_tables.names)
     reported = set()
-    for entry in RowReader(reader).read(found):
-        reason = table_of(entry.answer.key), entry.why_not
-        if entry.why_not and reason not in reported:
+
+    def report(raw_key: bytes, why_not: str) -> None:
+        if (reason := (table_of(raw_key), why_not)) not in reported:
             reported.add(reason)
-            key = describe_key(entry.answer.key)
+            key = describe_key(raw_key)
             log.info(
-                "no_row",
-                f"cannot decode the row {key}, so its stored bytes are shown: {entry.why_not}",
+                "no_row", f"cannot decode the row {key}, so its stored bytes are shown: {why_not}"
             )
-        yield entry
+
+    return RowReader(reader, report)

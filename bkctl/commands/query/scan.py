@@ -7,7 +7,6 @@ import shlex
 import sys
 from collections.abc import Iterator
 from functools import cached_property
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -23,20 +22,21 @@ from bkctl.commands.query.get import (
     BackupChoice,
     check_choice,
     open_reader,
-    with_rows,
+    row_reader,
 )
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.keys import describe_key
-from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+from bkctl.ui.terminal.output import FormattedRows, OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.repository.read.lost_keys import Loss, TablesByKey
-    from bkctl.repository.read.row_decoder import Entry
+    from bkctl.repository.read.pair_batches import PairBatch
+    from bkctl.repository.read.row_decoder import DecodedPairs
 
 HELP = """\
 Prints up to --limit keys of [--start-key, --end-key) in order, as of the backup's end. Without
@@ -142,23 +142,31 @@ class _LimitedScan:
         salvage: ChainSalvage | None,
     ) -> None:
         self._reader, self._start, self._end, self._limit = reader, start, end, limit
-        self.salvage = salvage
+        self.backups, self.salvage = reader.backups, salvage
         self.next_key: bytes | None = None
         self.lost: list[Loss] = []
 
-    def read(self) -> Iterator[Entry]:
-        """Yield the key-value entries of the range, up to the limit.
+    def read(self) -> Iterator[DecodedPairs]:
+        """Yield the key-value pairs of the range, up to the limit.
 
         If more keys follow, `next_key` is set to the first of them.
         """
+        return row_reader(self._reader).read(self._batches())
+
+    def _batches(self) -> Iterator[PairBatch]:
         if self.salvage is None:
-            found = self._reader.scan(self._start, self._end)
+            batches = self._reader.batches(self._start, self._end)
         else:
-            found = self.salvage.scan(self._start, self._end, self.lost)
-        yield from with_rows(self._reader, islice(found, min(self._limit, sys.maxsize) or None))
-        if (more := next(found, None)) is not None:
-            self.next_key = more.key
-            self.lost = [each for each in self.lost if each.keys.start_key < more.key]
+            batches = self.salvage.batches(self._start, self._end, self.lost)
+        room = self._limit or sys.maxsize
+        for batch in batches:
+            if len(batch) > room:
+                self.next_key = key = batch.keys[room]
+                self.lost = [each for each in self.lost if each.keys.start_key < key]
+                yield batch.slice(0, room)
+                return
+            room -= len(batch)
+            yield batch
 
     @cached_property
     def tables(self) -> TablesByKey:
@@ -194,11 +202,11 @@ class _LimitedScan:
 
 
 def _print(found: _LimitedScan) -> None:
-    from bkctl.ui.reports.key_values import pair_line
+    from bkctl.ui.reports.pair_lines import print_lines
 
     page = Page.of_stdout()
     for each in found.read():
-        page.line(pair_line(page, each))
+        print_lines(page, each)
     for key, end in found.left():
         again = f"--start-key {_format_key_argument(key)}"
         if end:
@@ -217,10 +225,10 @@ def _format_key_argument(raw_key: bytes) -> str:
 
 
 def _print_json(found: _LimitedScan) -> None:
-    from bkctl.ui.reports.key_values import PAIR_COLUMNS, pair_rows
+    from bkctl.ui.reports.pair_lines import json_lines
 
-    def lists() -> Iterator[tuple[str, OutputRows]]:
-        yield "pairs", OutputRows(PAIR_COLUMNS, pair_rows(found.read()))
+    def lists() -> Iterator[tuple[str, OutputRows | FormattedRows]]:
+        yield "pairs", FormattedRows(json_lines(each, found.backups) for each in found.read())
         missing = [(keys.start_key, keys.end_key) for keys in found.not_covered().ranges]
         for name, ranges in (("not_covered", missing), ("left", found.left())):
             rows = [(start.hex().upper(), end.hex().upper()) for start, end in ranges]

@@ -24,9 +24,10 @@ from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
-from bkctl.repository.read.chain_reader import Answer, ChainReader
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.file_repair import FileRepair
 from bkctl.repository.read.lost_keys import Loss
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
@@ -96,8 +97,8 @@ class ChainSalvage:
         if self._is_cancelled():
             raise CancelledError(0)
 
-    def scan(self, start: bytes, end: bytes, lost: list[Loss]) -> Iterator[Answer]:
-        """Yield the surviving keys of `[start, end)` in order, and append the others to `lost`.
+    def batches(self, start: bytes, end: bytes, lost: list[Loss]) -> Iterator[PairBatch]:
+        """Yield the surviving pairs of `[start, end)` in order, and append the others to `lost`.
 
         Files are examined in steps that double in size, so a short scan reads only a few.
         """
@@ -106,7 +107,7 @@ class ChainSalvage:
         cuts = [inner[(1 << power) - 1] for power in range(len(inner).bit_length())]
         for first, last in pairwise([start, *cuts, end]):
             lost += self.examine(KeySet.of([KeyRange(first, last)]))
-            yield from self.reader().scan(first, last)
+            yield from self.reader().batches(first, last)
 
     @property
     def repairs(self) -> Repairs:

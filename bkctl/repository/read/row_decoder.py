@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import pairwise, repeat
 from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import ByteStrings
-from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
+from bkctl.codec.strings import I64, ByteStrings
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.read.chain_reader import Answer, ChainReader
-from bkctl.tidb.tablecodec import MAX_TABLE_ID, RECORD_SIZE, row_of, table_of
+from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.tidb.tablecodec import MAX_TABLE_ID, RECORD_SIZE, TablePart, row_of, table_of
 
 if TYPE_CHECKING:
     from bkctl.tidb.schema.table_info import Table
+    from bkctl.tidb.values.table_decoder import ShownColumn
 
 Row = Mapping[str, bytes | None]
 """A row's values by column name, in SQL text form; None is NULL."""
 
-# Rows of one table are decoded in batches of up to this many rows, or about this many bytes.
-_MAX_ROWS, _MAX_BYTES = 1000, 4 << 20
+# The limits of a batch. Its decoded text may have twice as many bytes.
+_MAX_ROWS, _MAX_CELLS, _MAX_BYTES = 8000, 1 << 18, 1 << 20
+# A column that cannot be decoded leaves at most this many rows undecoded that do not need it.
+_ROWS_PER_FAILURE = 1000
+_ID_SIZE = 8
 
 
 class Entry(Struct, frozen=True):
@@ -28,13 +35,40 @@ class Entry(Struct, frozen=True):
     - `answer`: the key, its stored value and its status.
     - `table`: the name of the row's table or partition.
     - `row`: the column values, or None if the key is not a row or cannot be decoded.
-    - `why_not`: the reason why the row cannot be decoded.
     """
 
     answer: Answer
     table: str | None = None
     row: Row | None = None
+
+
+class DecodedPairs(Struct, frozen=True):
+    """Consecutive key-value pairs: the rows of one table, its other keys, or keys of no table.
+
+    - `table`: the name of the rows' table or partition.
+    - `columns`: the values by column name, or None if the pairs are not rows or cannot be decoded.
+    - `why_not`: the reason why the rows cannot be decoded.
+    """
+
+    pairs: PairBatch
+    table: str | None = None
+    columns: Mapping[str, ShownColumn] | None = None
     why_not: str = ""
+
+    def slice(self, start: int, stop: int) -> DecodedPairs:
+        """Return the pairs `[start, stop)`."""
+        columns = self.columns and {
+            name: column.take(slice(start, stop)) for name, column in self.columns.items()
+        }
+        return DecodedPairs(self.pairs.slice(start, stop), self.table, columns, self.why_not)
+
+    def rows(self) -> Iterator[Row | None]:
+        """Yield the row of each pair, or None if it has none."""
+        if self.columns is None:
+            return repeat(None, len(self.pairs))
+        from bkctl.tidb.values.table_decoder import as_rows
+
+        return as_rows(self.columns, len(self.pairs))
 
 
 class _TableSchema(Struct, frozen=True):
@@ -45,17 +79,6 @@ class _TableSchema(Struct, frozen=True):
     why_not: str = ""
 
 
-class _GroupKey(Struct, frozen=True):
-    """The value by which keys read from a backup are grouped into batches for decoding.
-
-    `table_id` is the table that the keys belong to, or None. `has_rows` says whether they are row
-    keys rather than, for example, index keys.
-    """
-
-    table_id: int | None = None
-    has_rows: bool = False
-
-
 class RowReader:
     """Decodes key-value pairs that were read from a backup into TiDB table rows.
 
@@ -63,24 +86,45 @@ class RowReader:
     names of the tables that the keys belong to.
     """
 
-    def __init__(self, reader: ChainReader) -> None:
-        self._reader = reader
+    def __init__(self, reader: ChainReader, report: Callable[[bytes, str], None]) -> None:
+        """Create a decoder; `report` receives the first key of undecodable rows, and the reason."""
+        self._reader, self._report = reader, report
         self._tables: dict[int, _TableSchema] = {}
 
-    def read(self, answers: Iterable[Answer]) -> Iterator[Entry]:
-        """Yield each key lookup result in order, with its value decoded if it is a table row."""
-        for group_key, group in _groups(answers):
-            table = (
-                _TableSchema() if group_key.table_id is None else self._table(group_key.table_id)
-            )
-            if not group_key.has_rows:
-                yield from map(Entry, group)
-            elif table.model is None:
-                yield from (Entry(each, why_not=table.why_not) for each in group)
-            else:
-                yield from _entries(table.name, table.model, group)
+    def read(self, batches: Iterable[PairBatch]) -> Iterator[DecodedPairs]:
+        """Yield the pairs in order, in non-empty batches of limited size, with their rows."""
+        for batch in batches:
+            for start, stop in _runs(batch.keys):
+                for found in self._read_run(batch.slice(start, stop)):
+                    if found.why_not:
+                        self._report(found.pairs.keys[0], found.why_not)
+                    yield found
 
-    def _table(self, table_id: int) -> _TableSchema:
+    def entry(self, answer: Answer) -> Entry:
+        """Return the result of a key lookup, with its value decoded if it is a table row."""
+        if answer.value is None:
+            self._table_of(answer.key)  # for the table's name
+            return Entry(answer)
+        (found,) = self.read([PairBatch.of([Version(answer.key, answer.value)])])
+        return Entry(answer, found.table, next(found.rows()))
+
+    def _read_run(self, run: PairBatch) -> Iterator[DecodedPairs]:
+        table = self._table_of(run.keys[0])
+        if row_of(run.keys[0]) is None:
+            table = _TableSchema()
+        width = 1 if table.model is None else max(len(table.model.columns), 1)
+        sizes = run.keys.lengths + run.values.lengths
+        for start, stop in _limited(sizes, min(_MAX_ROWS, _MAX_CELLS // width + 1)):
+            pairs = run.slice(start, stop)
+            if table.model is None:
+                yield DecodedPairs(pairs, why_not=table.why_not)
+            else:
+                yield from _decode(table.name, table.model, pairs)
+
+    def _table_of(self, raw_key: bytes) -> _TableSchema:
+        table_id = table_of(raw_key)
+        if table_id is None or not 0 < table_id < MAX_TABLE_ID:
+            return _TableSchema()
         if table_id not in self._tables:
             try:
                 self._tables[table_id] = self._find(table_id)
@@ -113,52 +157,57 @@ class RowReader:
         )
 
 
-def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_GroupKey, list[Answer]]]:
-    """Split the keys read from a backup into batches of consecutive keys of the same table."""
-    group: list[Answer] = []
-    size, current_key = 0, _GroupKey()
-    try:
-        for each in answers:
-            next_key = _group_key(each)
-            if group and (next_key != current_key or len(group) == _MAX_ROWS or size > _MAX_BYTES):
-                yield current_key, group
-                group, size = [], 0
-            current_key = next_key
-            group.append(each)
-            size += len(each.value or b"")
-    except BkctlError:
-        yield current_key, group  # still deliver the answers read before the error
-        raise
-    yield current_key, group
+def _runs(keys: ByteStrings) -> Iterator[tuple[int, int]]:
+    """Yield the bounds of each run of one table's rows, its other keys, or keys of no table."""
+    heads = np.zeros((len(keys), RECORD_SIZE), np.uint8)
+    padded = ByteStrings(keys.data, keys.starts, np.minimum(keys.lengths, RECORD_SIZE)).padded()
+    heads[:, : padded.shape[1]] = padded
+    prefix = TablePart(0).prefix
+    ids = heads[:, 1 : 1 + _ID_SIZE].copy().view(">u8")[:, 0] ^ np.uint64(1 << 63)
+    in_table = (keys.lengths > _ID_SIZE) & (heads[:, 0] == prefix[0])
+    in_table &= (ids > 0) & (ids < MAX_TABLE_ID)
+    is_row = (keys.lengths > RECORD_SIZE) & (heads[:, -2] == prefix[-2])
+    is_row &= heads[:, -1] == prefix[-1]
+    kinds = np.where(in_table, 2 * ids + is_row, 0)
+    cuts = np.flatnonzero(kinds[1:] != kinds[:-1]) + 1
+    return pairwise([0, *cuts.tolist(), len(keys)] if len(keys) else ())
 
 
-def _group_key(answer: Answer) -> _GroupKey:
-    table_id = table_of(answer.key)
-    if table_id is None or not 0 < table_id < MAX_TABLE_ID:
-        return _GroupKey()
-    return _GroupKey(table_id, answer.value is not None and row_of(answer.key) is not None)
+def _limited(sizes: I64, most: int) -> Iterator[tuple[int, int]]:
+    """Yield the bounds of slices of up to `most` items, which end once they reach `_MAX_BYTES`."""
+    ends, start = np.cumsum(sizes), 0
+    while start < len(sizes):
+        last = int(np.searchsorted(ends, ends[start] - sizes[start] + _MAX_BYTES))
+        stop = min(last + 1, start + most, len(sizes))
+        yield start, stop
+        start = stop
 
 
-def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterator[Entry]:
-    """Decode a batch of rows of one table, and yield one entry per row.
+def _decode(name: str | None, model: Table, pairs: PairBatch) -> Iterator[DecodedPairs]:
+    """Decode rows of the table with this name and schema.
 
-    `name` and `model` are the table's name and schema. If a row is corrupt, the rows are decoded
-    individually, so that the others stay readable.
+    If a row is corrupt, the batch is split until that row is alone, so the others stay readable.
     """
     from bkctl.tidb.row.decode import DamagedRowError
-    from bkctl.tidb.values.table_decoder import shown_rows
+    from bkctl.tidb.values.table_decoder import shown_columns
 
-    handles = ByteStrings.of([each.key[RECORD_SIZE:] for each in group])
-    values = ByteStrings.of([each.value or b"" for each in group])
+    count = len(pairs)
     try:
-        rows = list(shown_rows(model, handles, values))
+        # Decoding may copy the buffers, which can be far larger than these rows.
+        handles = pairs.keys.trimmed(RECORD_SIZE, 0).compact()
+        columns = shown_columns(model, handles, pairs.values.compact())
     except DamagedRowError as e:
-        if len(group) == 1:
-            yield Entry(group[0], name, why_not=f"the row is corrupt: {e}")
-        else:
-            for answer in group:
-                yield from _entries(name, model, [answer])
+        step, why_not = (count + 1) // 2, f"the row is corrupt: {e}"
     except (CorruptionError, UsageError) as e:
-        yield from (Entry(answer, name, why_not=str(e)) for answer in group)
+        step, why_not = _ROWS_PER_FAILURE, str(e)
     else:
-        yield from (Entry(answer, name, row) for answer, row in zip(group, rows, strict=True))
+        # Defaults and the members of an ENUM can be much longer than the stored rows.
+        sizes = sum((each.texts.lengths for each in columns.values()), pairs.keys.lengths)
+        decoded = DecodedPairs(pairs, name, columns)
+        yield from (decoded.slice(*bounds) for bounds in _limited(sizes // 2, count))
+        return
+    if count <= step:
+        yield DecodedPairs(pairs, name, why_not=why_not)
+        return
+    for start in range(0, count, step):
+        yield from _decode(name, model, pairs.slice(start, min(start + step, count)))

@@ -7,12 +7,12 @@ in neither           the row is older than the column, and has the default it wa
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.row.decode import StoredRows
 from bkctl.tidb.row.handles import Handles
@@ -71,23 +71,55 @@ class TableRows:
         return ColumnCells(_chosen(cells.is_missing, others, cells.values), is_null)
 
 
+class ShownColumn(Struct, frozen=True):
+    """The values of one column for a batch of rows, as SQL shows them.
+
+    The text of a NULL is empty. `is_bits` marks a BIT column, whose bytes are never text.
+    """
+
+    texts: ByteStrings
+    is_null: Mask
+    is_bits: bool
+
+    def take(self, index: I64 | slice) -> ShownColumn:
+        """Return the values of the rows that `index` selects."""
+        return ShownColumn(self.texts.take(index), self.is_null[index], self.is_bits)
+
+    def tolist(self) -> list[bytes | None]:
+        """Return the values as a list, in which None is NULL."""
+        values: list[bytes | None] = [
+            *(map(Bits, self.texts.tolist()) if self.is_bits else self.texts.tolist())
+        ]
+        for row in np.flatnonzero(self.is_null).tolist():
+            values[row] = None
+        return values
+
+
+def shown_columns(table: Table, handles: ByteStrings, rows: ByteStrings) -> dict[str, ShownColumn]:
+    """Decode a batch of rows, and return the values of each column by its name."""
+    found = TableRows(table, handles, rows)
+    columns = {}
+    for column in data_columns(table):
+        cells = found.cells(column)
+        shown = texts(column, cells.values)
+        if cells.is_null.any():
+            shown = ByteStrings(shown.data, shown.starts, np.where(cells.is_null, 0, shown.lengths))
+        columns[column.name.text] = ShownColumn(shown, cells.is_null, column.type.kind == BIT)
+    return columns
+
+
+def as_rows(columns: Mapping[str, ShownColumn], count: int) -> Iterator[dict[str, bytes | None]]:
+    """Yield each of the `count` rows as a mapping from column name to value; None is NULL."""
+    listed = {name: column.tolist() for name, column in columns.items()}
+    for row in range(count):
+        yield {name: values[row] for name, values in listed.items()}
+
+
 def shown_rows(
     table: Table, handles: ByteStrings, rows: ByteStrings
 ) -> Iterator[dict[str, bytes | None]]:
     """Yield each row as a mapping from column name to the value as SQL shows it; None is NULL."""
-    found = TableRows(table, handles, rows)
-    columns: dict[str, list[bytes | None]] = {}
-    for column in data_columns(table):
-        cells = found.cells(column)
-        formatted = texts(column, cells.values).tolist()
-        if column.type.kind == BIT:
-            formatted = list(map(Bits, formatted))
-        columns[column.name.text] = [
-            None if is_null else text
-            for text, is_null in zip(formatted, cells.is_null.tolist(), strict=True)
-        ]
-    for row in range(len(rows)):
-        yield {name: values[row] for name, values in columns.items()}
+    yield from as_rows(shown_columns(table, handles, rows), len(rows))
 
 
 def _chosen(is_first: Mask, first: ByteStrings, second: ByteStrings) -> ByteStrings:

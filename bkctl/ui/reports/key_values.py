@@ -18,16 +18,12 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.repository.read.chain_reader import Answer, KeyState
-from bkctl.repository.read.row_decoder import Entry
 from bkctl.tidb.values.json_values import as_json, as_text
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
 from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
 if TYPE_CHECKING:
-    from bkctl.repository.read.row_decoder import Row
-
-PAIR_COLUMNS = ("key", "value", "commit_ts", "backup", "table", "row")
-"""The column names of the rows that `pair_rows` yields."""
+    from bkctl.repository.read.row_decoder import Entry, Row
 
 _STATES = {
     KeyState.DELETED: "deleted, according to {}",
@@ -89,29 +85,16 @@ def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
     return f"{describe_key(answer.key)}: {what}{as_of}{reason}"
 
 
-def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
-    """Yield one row of JSON output for each key-value pair that was read from a backup.
-
-    Each output row is a tuple of the key and value in hexadecimal, the commit timestamp, the
-    backup's name, the TiDB table's name and the decoded table row.
-    """
-    for entry in entries:
-        each = entry.answer
-        row = None if entry.row is None else row_document(entry.row)
-        value = (each.value or b"").hex().upper()
-        yield each.key.hex().upper(), value, each.commit_ts or None, each.backup, entry.table, row
-
-
-def pair_line(page: Page, entry: Entry) -> str:
+def pair_line(page: Page, raw_key: bytes, value: bytes, row: Row | None) -> str:
     """Format a key from a backup and its value as one line that fits the terminal's width.
 
     If the value was decoded as a TiDB table row, the row's columns are shown instead of the raw
     value.
     """
-    key, value = describe_key(entry.answer.key), entry.answer.value or b""
-    if entry.row is not None:
+    key = describe_key(raw_key)
+    if row is not None:
         key = shorten_middle(key, page.width // 2)  # the columns of a clustered key are in the row
-        return f"{page.bold(key)}  {row_in_line(entry.row, page.width - len(key) - 2)}"
+        return f"{page.bold(key)}  {row_in_line(row, page.width - len(key) - 2)}"
     room = page.width - len(key) - 2
     text = format_value(value)
     if len(text) > room:
@@ -154,7 +137,7 @@ def row_in_line(row: Row, room: int) -> str:
 
     Long column values are truncated first.
     """
-    cells = [(name, _in_line(_format_column_value(value))) for name, value in row.items()]
+    cells = [(name, value_in_line(value)) for name, value in row.items()]
     line = " ".join(f"{name}={text}" for name, text in cells)
     if len(line) > room:
         line = " ".join(f"{name}={_cut(text, _SHORT)}" for name, text in cells)
@@ -170,7 +153,9 @@ def _format_column_value(value: bytes | None) -> str:
     return text if text.isprintable() and not _UNCLEAR.fullmatch(text) else _quoted(text)
 
 
-def _in_line(text: str) -> str:
+def value_in_line(value: bytes | None) -> str:
+    """Format a column's value for a line of several values, which spaces separate."""
+    text = _format_column_value(value)
     return _quoted(text) if " " in text and text[0] != '"' else text
 
 

@@ -18,6 +18,7 @@ from bkctl.ui.terminal.printable import printable
 
 # Wider than any line, so that output to a file or pipe is never truncated.
 UNLIMITED_WIDTH = 1 << 30
+ROW_SEPARATOR = ",\n    "
 _MAX_UNUSED = 16
 _MOST_IN_FLOAT = 1 << 53
 _PIECES = 4096
@@ -82,8 +83,21 @@ def _encoded(value: object) -> str:
     return "null" if value is None else json.dumps(value)
 
 
-def print_json_lists(lists: Iterable[tuple[str, OutputRows]]) -> None:
-    """Print a JSON object whose fields are lists of rows, writing one row at a time to stdout.
+class FormattedRows(Struct, frozen=True):
+    """Rows that are already redacted and formatted as JSON objects, in non-empty chunks.
+
+    `ROW_SEPARATOR` is between the rows of a chunk.
+    """
+
+    chunks: Iterable[str]
+
+    def lines(self) -> Iterator[str]:
+        """Yield the chunks."""
+        return iter(self.chunks)
+
+
+def print_json_lists(lists: Iterable[tuple[str, OutputRows | FormattedRows]]) -> None:
+    """Print a JSON object whose fields are lists of rows, writing to stdout as the rows arrive.
 
     `lists` holds each field's name and its rows. Each row is printed on its own line.
     """
@@ -155,11 +169,14 @@ class Page(Struct, frozen=True):
         segments.append(_redact_and_escape(text))
         self._write("".join(segments))
 
+    def _write(self, line: str) -> None:
+        self.write(line.rstrip() + "\n")
+
     @staticmethod
-    def _write(line: str) -> None:
-        line = line.rstrip() + "\n"
-        if not quiet.hold(line, is_answer=True):
-            sys.stdout.write(line)
+    def write(lines: str) -> None:
+        """Print complete lines that are already redacted and escaped."""
+        if not quiet.hold(lines, is_answer=True):
+            sys.stdout.write(lines)
 
     def bold(self, text: str) -> str:
         """Return `text` with the ANSI codes for bold, or unchanged if this Page has no styles.

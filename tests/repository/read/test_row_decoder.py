@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from bkctl.repository.read import table_lookup as chain_tables
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.repository.read.row_decoder import Entry, RowReader
+from bkctl.repository.read.row_decoder import Row, RowReader
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.support.take_backup import backup
@@ -47,10 +48,21 @@ def reader(repository: Path, request: pytest.FixtureRequest) -> Iterator[ChainRe
         yield open_chain(storage, str(request.param))
 
 
-def entries(reader: ChainReader, name: str) -> list[Entry]:
+class Found(NamedTuple):
+    table: str | None
+    row: Row | None
+    why_not: str
+
+
+def scanned(reader: ChainReader, start: bytes, end: bytes) -> list[Found]:
+    batches = RowReader(reader, lambda *_: None).read(reader.batches(start, end))
+    return [Found(each.table, row, each.why_not) for each in batches for row in each.rows()]
+
+
+def entries(reader: ChainReader, name: str) -> list[Found]:
     whole = reader.named_keys(name).key_range(name)
     assert whole is not None
-    return list(RowReader(reader).read(reader.scan(*whole)))
+    return scanned(reader, *whole)
 
 
 def test_corrupt_rows_leave_the_others_readable(reader: ChainReader) -> None:
@@ -67,10 +79,10 @@ def test_an_unknown_column_type_is_reported(reader: ChainReader) -> None:
 
 
 def test_rows_of_a_dropped_table_are_not_decoded(reader: ChainReader) -> None:
-    every = list(RowReader(reader).read(reader.scan(b"t", b"u")))
+    every = scanned(reader, b"t", b"u")
     reasons = [each.why_not for each in every if "table does not exist" in each.why_not]
     assert len(reasons) == 4
-    others = list(RowReader(reader).read(reader.scan(b"", b"t")))
+    others = scanned(reader, b"", b"t")
     assert others
     assert {(each.table, each.row, each.why_not) for each in others} == {(None, None, "")}
 
@@ -89,6 +101,5 @@ def test_among_very_many_schemas_a_table_is_found_by_its_name(
     other = open_chain(reader.chain._storage, reader.backups[0])
     assert other.table(table_id) is not None
     monkeypatch.setattr(chain_tables, "_MAX_DATABASES", 0)
-    (answer,) = other.scan(row_key(20, number(1)), row_key(20, number(2)))
-    (entry,) = RowReader(other).read([answer])
+    (entry,) = scanned(other, row_key(20, number(1)), row_key(20, number(2)))
     assert "specify the key by table name" in entry.why_not
