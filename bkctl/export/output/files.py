@@ -7,7 +7,7 @@ import os
 import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import pyarrow as pa
 import zstandard
@@ -33,6 +33,11 @@ ENDINGS = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 _GROUP_BYTES, _GROUP_ROWS = 16 << 20, 1 << 20
 """A Parquet row group is buffered in memory until it reaches either limit."""
+_DICTIONARY_BYTES = 256 << 10
+"""A column whose distinct values exceed this size is written without a dictionary from there on.
+
+With Arrow's default of 1 MiB, a table with unique IDs needs 30 MiB more, and its file is larger.
+"""
 
 
 class RowsFile(Protocol):
@@ -171,6 +176,9 @@ class TextFile:
 class ParquetFile:
     """A Parquet data file, whose row groups are buffered in memory."""
 
+    _deferred: ClassVar[ParquetFile | None] = None
+    """The file of this process whose last row group was most recently left for `finish`."""
+
     def __init__(
         self,
         output: OutputFile,
@@ -192,7 +200,10 @@ class ParquetFile:
         ]
         self._schema = pa.schema(fields)
         self._writer = pq.ParquetWriter(
-            pa.PythonFile(output, "w"), self._schema, compression=compression
+            pa.PythonFile(output, "w"),
+            self._schema,
+            compression=compression,
+            dictionary_pagesize_limit=_DICTIONARY_BYTES,
         )
         self._batches: list[pa.RecordBatch] = []
         self._waiting = self._rows = 0
@@ -213,6 +224,16 @@ class ParquetFile:
         if self._waiting >= self._group_bytes or self._rows >= _GROUP_ROWS:
             self._write_group()
 
+    def prepare_to_wait(self) -> None:
+        """Write the last row group now if another file's is still waiting for `finish`.
+
+        Files are finished in the background, where slow uploads would make row groups pile up.
+        """
+        if ParquetFile._deferred is not None and ParquetFile._deferred._batches:
+            self._write_group()
+        else:
+            ParquetFile._deferred = self
+
     def finish(self, *, sync: bool) -> FinishedSst:
         self._write_group()
         self._writer.close()
@@ -220,6 +241,7 @@ class ParquetFile:
 
     def abandon(self) -> None:
         self._writer.is_open = False  # or the writer's finalizer would write the footer
+        self._batches = []
         self._output.abandon()
 
     def _write_group(self) -> None:
