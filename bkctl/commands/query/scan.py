@@ -92,11 +92,13 @@ def scan(
     output: Output,
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
+    from bkctl.process.heap import keep_memory
     from bkctl.repository.read.chain_salvage import salvaging
     from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
+    keep_memory()
     opened = open_reader(backup, backups, log_backup, encryption.cipher(), keys.window_among)
     with opened as reader, contextlib.ExitStack() as stack:
         stack.enter_context(advising_skip_damaged(is_set=skip_damaged))

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 Row = Mapping[str, bytes | None]
 """A row's values by column name, in SQL text form; None is NULL."""
 
-# The limits of a batch. Its decoded text may have twice as many bytes.
-_MAX_ROWS, _MAX_CELLS, _MAX_BYTES = 8000, 1 << 18, 1 << 20
+# The limits of a batch. That of the bytes applies to the stored rows, and again to their text.
+_MAX_ROWS, _MAX_CELLS, _MAX_BYTES = 16_000, 1 << 18, 2 << 20
 # A column that cannot be decoded leaves at most this many rows undecoded that do not need it.
 _ROWS_PER_FAILURE = 1000
 _ID_SIZE = 8
@@ -204,7 +204,7 @@ def _decode(name: str | None, model: Table, pairs: PairBatch) -> Iterator[Decode
         # Defaults and the members of an ENUM can be much longer than the stored rows.
         sizes = sum((each.texts.lengths for each in columns.values()), pairs.keys.lengths)
         decoded = DecodedPairs(pairs, name, columns)
-        yield from (decoded.slice(*bounds) for bounds in _limited(sizes // 2, count))
+        yield from (decoded.slice(*bounds) for bounds in _limited(sizes, count))
         return
     if count <= step:
         yield DecodedPairs(pairs, name, why_not=why_not)
