@@ -59,7 +59,7 @@ def random_pairs(rng: random.Random, table: MadeTable) -> dict[bytes, bytes]:
     pairs = {}
     for _ in range(20):
         row = table.row()
-        pairs[made.row_key(7, row.handle)] = row.stored[: -1 if rng.random() < 0.05 else None]
+        pairs[made.row_key(7, row.handle)] = row.stored[: rng.choice((0, -1, *[None] * 30))]
         cells = {2: text(rng), 3: rng.choice((None, text(rng)))}
         pairs[made.row_key(8, made.number(rng.randrange(-50, 50)))] = made.row_v2(cells)
         pairs[made.row_key(9, handle(rng))] = text(rng)
