@@ -14,6 +14,7 @@ or taken from another file. Source: RocksDB's table/format.cc and util/crc32c.h.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
 
 import xxhash
@@ -39,18 +40,27 @@ def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) ->
 
     The offset-dependent value that format 6 adds (`context_modifier`) is not included.
     """
-    if checksum_type is ChecksumType.CRC32C:
-        return masked_crc32c(content)
-    if checksum_type is ChecksumType.XXH3:
-        if not content:
-            return 0
-        last = content[-1] * _LAST_BYTE_FACTOR
-        return (xxhash.xxh3_64_intdigest(content[:-1]) ^ last) & _U32
-    if checksum_type is ChecksumType.XXHASH64:
-        return xxhash.xxh64_intdigest(content) & _U32
-    if checksum_type is ChecksumType.XXHASH:
-        return xxhash.xxh32_intdigest(content)
-    return 0
+    return checksum_function(checksum_type)(content)
+
+
+def checksum_function(checksum_type: ChecksumType) -> Callable[[bytes | memoryview], int]:
+    """Return `stored_checksum` for one checksum type, which is faster for many blocks."""
+    return _FUNCTIONS[checksum_type]
+
+
+def _xxh3(content: bytes | memoryview) -> int:
+    if not content:
+        return 0
+    return (xxhash.xxh3_64_intdigest(content[:-1]) ^ content[-1] * _LAST_BYTE_FACTOR) & _U32
+
+
+_FUNCTIONS: dict[ChecksumType, Callable[[bytes | memoryview], int]] = {
+    ChecksumType.NONE: lambda content: 0,
+    ChecksumType.CRC32C: masked_crc32c,
+    ChecksumType.XXHASH: xxhash.xxh32_intdigest,
+    ChecksumType.XXHASH64: lambda content: xxhash.xxh64_intdigest(content) & _U32,
+    ChecksumType.XXH3: _xxh3,
+}
 
 
 def context_modifier(base: int, offset: int) -> int:

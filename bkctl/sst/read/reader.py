@@ -12,12 +12,13 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
-from bkctl.codec.crc32c import masked_crc32c, stored_crc32c
+from bkctl.codec.crc32c import stored_crc32c
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import data_entries, meta_entries
 from bkctl.sst.format.checksums import (
     ChecksumType,
+    checksum_function,
     context_modifier,
     stored_checksum,
 )
@@ -199,27 +200,32 @@ class SstReader:
         """Read SST blocks in the order of `handles`, up to about `most` bytes, and verify
         checksums.
 
-        Return the blocks still compressed, ready to be copied into another SST file: their
-        checksums are converted to CRC-32C if necessary, and their `codec` field is set to the
-        argument `codec`.
+        Return the blocks still compressed, with their `codec` field set to the argument `codec`. If
+        that is not empty, they are ready to be copied into another SST file: their checksums are
+        converted to CRC-32C if necessary.
         """
         footer, checked = self.footer, []
-        is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
+        checksum, base = checksum_function(footer.checksum_type), footer.base_context
+        converts = bool(codec) and (footer.checksum_type is not ChecksumType.CRC32C or base != 0)
         for near in _read_together(handles, most):
             read_at, read_to = near[0].offset, near[-1].end
-            is_usual = is_plain_crc and read_to <= min(footer.offset, read_at + MAX_BLOCK_SIZE)
+            is_usual = read_to <= min(footer.offset, read_at + MAX_BLOCK_SIZE)
             if is_usual:
                 with located(self.name, read_at):
                     read = memoryview(self._bytes.read(read_at, read_to - read_at))
             for handle in near:
                 start = handle.offset - read_at
                 end = start + handle.size + 1
-                if is_usual and masked_crc32c(read[start:end]) == _u32_at(read, end)[0]:
+                if is_usual:
+                    content = read[start:end]
+                    found = self._checksum(content, handle.offset) if base else checksum(content)
+                if not is_usual or found != _u32_at(read, end)[0]:
+                    # This raises the error that describes the corruption.
+                    with located(self.name, handle.offset):
+                        content = self._stored(handle, min(read_to, footer.offset))
+                elif not converts:
                     checked.append(StoredBlock(codec, read, start, end + 4))
                     continue
-                # Slow path: another checksum type, or corruption.
-                with located(self.name, handle.offset):
-                    content = self._stored(handle, min(read_to, footer.offset))
                 with_crc = memoryview(b"".join((content, stored_crc32c(content))))
                 checked.append(StoredBlock(codec, with_crc, 0, len(with_crc)))
         return checked
