@@ -8,6 +8,7 @@ For a shorter message, the remaining inverted bytes stay in the register.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 
 import numpy as np
@@ -30,6 +31,8 @@ _WORD = 8
 # Longer messages are handled one by one, because the XOR buffer grows with the longest message.
 _LONG = 1 << 15
 _CACHED = 256 << 10
+# Strings up to this length are read in windows of one size, which is a multiple of the step.
+_SHORT, _WINDOW_STEP = 256, 32
 
 
 def crc64(data: bytes) -> int:
@@ -64,6 +67,17 @@ def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
             ^ _ONES * (len(lengths) & 1)
         )
     return total
+
+
+def xored_crcs_of_one_length(xored_heads: bytes, tails: ByteStrings) -> int:
+    """Return the result of `xored_crcs` if all first pieces, and all `tails`, are equally long.
+
+    `xored_heads` is the XOR of the first pieces.
+    """
+    assert tails.width is not None
+    total = _linear(xored_heads + bytes(tails.width)) ^ _linear_crc_of_tails(tails)
+    # A CRC is its linear part XOR the CRC of as many zeros, which cancels out in pairs.
+    return total ^ xz(bytes(len(xored_heads) + tails.width)) if len(tails) & 1 else total
 
 
 def _linear(data: bytes | memoryview) -> int:
@@ -120,7 +134,7 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
     The CRC is computed with an initial value of 0 and no final XOR.
     """
     total = 0
-    for index, least, most in by_length(tails):
+    for index, least, most in _windows(tails):
         some = tails.take(index)
         if most is not None:
             # `most` bytes are read up to each string's end, which is impossible near the start of
@@ -136,6 +150,19 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
         for view in some.views():
             total ^= _linear(view)
     return total
+
+
+def _windows(tails: ByteStrings) -> Iterable[tuple[I64 | slice, int, int | None]]:
+    """Group byte strings like `by_length`, but keep short ones together.
+
+    One pass over the buffer in memory order is faster than one pass per group, even though it reads
+    more bytes.
+    """
+    if tails.width is None and len(tails):
+        longest = int(tails.lengths.max())
+        if 0 < longest <= _SHORT:
+            return [(slice(None), 0, longest + -longest % _WINDOW_STEP)]
+    return by_length(tails)
 
 
 def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from bkctl.codec.crc64 import crc64, xored_crcs
+from bkctl.codec.crc64 import crc64, xored_crcs, xored_crcs_of_one_length
 from bkctl.codec.memcomparable import decode
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, transposed
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, folded, transposed
 from bkctl.errors import CorruptionError
 
 _WORD, _GROUP = 8, 9
@@ -76,19 +76,48 @@ class Accounting:
         Raise CorruptionError for a malformed key.
         """
         for keys, own in _group_by_key_length(encoded_keys, values):
+            if keys.width and self._add_alike(keys, own):
+                continue
             rows = keys.padded()
             if (is_bad := _not_memcomparable(keys, rows)).any():
                 raise CorruptionError(
                     f"a key is not memcomparable near {keys[int(is_bad.argmax())].hex().upper()}: "
                     "its encoding (a group marker or the padding) is corrupt"
                 )
-            words = rows.reshape(len(keys), -1, _GROUP)[:, :, :_WORD].view("<u8")[:, :, 0]
-            self._add(words, raw_key_lengths(keys), own)
+            self._add(_raw_words(rows), raw_key_lengths(keys), own)
+
+    def _add_alike(self, keys: ByteStrings, values: ByteStrings) -> bool:
+        """Add records whose encoded keys are equally long, if their raw keys are too.
+
+        Return False, and add nothing, if the raw lengths differ or a key is malformed.
+        """
+        rows = keys.side_by_side().reshape(len(keys), -1)
+        in_any, in_all = folded(np.bitwise_or, rows), folded(np.bitwise_and, rows)
+        # With the same markers in all keys, their OR is valid only if each of them is.
+        if (in_any != in_all)[_WORD::_GROUP].any():
+            return False
+        one = ByteStrings.of([in_any.tobytes()])
+        if _not_memcomparable(one, one.rows()).any():
+            return False
+        size = int(raw_key_lengths(one)[0])
+        if values.width is None:
+            self._add(_raw_words(rows), np.full(len(keys), size), values)
+            return True
+        key = _raw_words(folded(np.bitwise_xor, rows)[np.newaxis]).tobytes()[:size]
+        self.total_kvs += len(keys)
+        self.total_bytes += len(keys) * (size + values.width)
+        self.crc64xor ^= xored_crcs_of_one_length(key, values)
+        return True
 
     def _add(self, keys: U64, key_lengths: I64, values: ByteStrings) -> None:
         self.total_kvs += len(keys)
         self.total_bytes += int(key_lengths.sum()) + int(values.lengths.sum())
         self.crc64xor ^= xored_crcs(keys, key_lengths, values)
+
+
+def _raw_words(rows: U8) -> U64:
+    """View a matrix of padded memcomparable keys as 64-bit words, without their group markers."""
+    return rows.reshape(len(rows), -1, _GROUP)[:, :, :_WORD].view("<u8")[:, :, 0]
 
 
 def _group_by_key_length(

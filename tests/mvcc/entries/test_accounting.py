@@ -77,6 +77,18 @@ def test_batch_totals_equal_per_record_totals(
     )
 
 
+@pytest.mark.parametrize("longest", [1, 31, 32, 33, 256, 257])
+def test_keys_of_one_length_with_values_of_many_lengths(longest: int) -> None:
+    random = Random(longest)
+    keys = [encode(random.randbytes(19)) for _ in range(3000)]
+    values = [random.randbytes(random.randint(0, longest)) for _ in keys]
+    rows, singly = Accounting(), Accounting()
+    rows.add_entries(ByteStrings.of(keys), ByteStrings.of(values))
+    for key, value in zip(keys, values, strict=True):
+        singly.add_one(key, value)
+    assert (rows.total_bytes, rows.crc64xor) == (singly.total_bytes, singly.crc64xor)
+
+
 @given(st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=12)), max_size=30))
 def test_raw_records_count_without_their_prefix(records: list[tuple[bytes, bytes]]) -> None:
     accounting = Accounting()
