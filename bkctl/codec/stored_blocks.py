@@ -1,8 +1,8 @@
 """Track the encoded SST data blocks from which a batch of records was read.
 
 A writer that outputs all records of a block, with no others between them, can copy the block
-without re-encoding it. The block positions are therefore updated whenever the records are sliced,
-filtered or merged.
+without re-encoding it, and compresses it again only if it needs another codec. The block positions
+are therefore updated whenever the records are sliced, filtered or merged.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from msgspec import Struct
 
 _I64 = npt.NDArray[np.int64]
 
+DECOMPRESSED = "decompressed"
+"""The `codec` of a StoredBlock that holds a decompressed block without its trailer."""
+
 
 class StoredBlock(Struct, frozen=True, gc=False):
     """One data block of an SST file, exactly as it is stored on disk.
@@ -23,7 +26,8 @@ class StoredBlock(Struct, frozen=True, gc=False):
     compression type and the CRC-32C, as in SST format versions 2 to 5.
 
       codec        RocksDB's name for the file's compression; the block itself may be uncompressed
-                   if compression did not make it smaller
+                   if compression did not make it smaller. With DECOMPRESSED, the writer must
+                   compress the bytes and add the trailer.
       buffer       bytes from the file, usually shared with adjacent blocks
       start, stop  the block's byte range in `buffer`
     """
@@ -96,6 +100,11 @@ class StoredBlocks(Struct, frozen=True):
         lasts = places[np.where(is_inside, ends - 1, 0)]
         spread = self._select(is_inside & (lasts - firsts == self.counts - 1), firsts)
         return None if spread is None else _in_order(spread.blocks, spread.firsts, spread.counts)
+
+    def compressed(self) -> StoredBlocks | None:
+        """Return the blocks that do not refer to a decompression buffer, or None if all do."""
+        chosen = np.array([block.codec != DECOMPRESSED for block in self.blocks])
+        return self._select(chosen, self.firsts)
 
     def _select(self, chosen: npt.NDArray[np.bool_], firsts: _I64) -> StoredBlocks | None:
         """Keep each SST block `i` for which `chosen[i]` is true; return None if none is left.

@@ -315,7 +315,7 @@ class ByteStrings:
             (data, starts), stride = _copy_used_ranges(self), None
         common = None if self.common is None else self.common.copy()
         compact = ByteStrings(data, starts, self.lengths.copy(), self.width, common, stride)
-        compact.blocks = self.blocks
+        compact.blocks = None if self.blocks is None else self.blocks.compressed()
         return compact
 
     def moved(self, data: U8, start: int) -> ByteStrings:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock, StoredBlocks
 from bkctl.codec.strings import SLACK, ByteStrings, folded, gather, put
 from tests.support.soak import rounds
 
@@ -143,3 +144,14 @@ def test_put_writes_only_to_the_destination_ranges(most, count):
     data = np.full(len(column.data) + count, ord("-"), np.uint8)
     put(data, column.starts + np.arange(count), column)
     assert data.tobytes() == b"-".join(strings) + b"-"
+
+
+def test_compact_copy_does_not_keep_a_decompression_buffer_alive() -> None:
+    buffer = memoryview(bytes(8))
+    stored, plain = (StoredBlock(codec, buffer, 0, 8) for codec in ("ZSTD", DECOMPRESSED))
+    values = ByteStrings.of([b"a", b"b", b"c"])
+    values.blocks = StoredBlocks([plain, stored], np.array([0, 2]), np.array([2, 1]))
+    kept = values.compact().blocks
+    assert kept is not None
+    assert (list(kept.blocks), kept.firsts.tolist()) == ([stored], [2])
+    assert values.slice(0, 2).compact().blocks is None

@@ -1,4 +1,4 @@
-"""Find compressed blocks of a source SST file that can be copied unchanged to a new file.
+"""Find blocks of a source SST file that a new file can include without re-encoding them.
 
 A block qualifies if all its records are written consecutively. Records arrive in batches that are
 split anywhere, so a block's records may span several batches.
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.stored_blocks import StoredBlock
+from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock
 from bkctl.codec.strings import ByteStrings
 
 
@@ -39,16 +39,18 @@ ReusableBlock = tuple[int, int, bytes, StoredBlock]
 def find_reusable_blocks(
     pieces: Sequence[BlockRows], codec: str
 ) -> tuple[list[ReusableBlock], int]:
-    """Find the compressed blocks that can be copied from the source SST files into a new SST file.
+    """Find the blocks that can be copied from the source SST files into a new SST file.
 
     `pieces` are the batches of records to write. A source block can be copied if it is compressed
-    with `codec` and all its records appear consecutively in `pieces`.
+    with `codec` or decompressed, and all its records appear consecutively in `pieces`. None can if
+    `codec` is empty.
 
     Return those blocks and the number of records that can be written now. The remaining records are
     the beginning of a source block whose end has not arrived yet.
     """
     found: list[ReusableBlock] = []
     start, incomplete = 0, None
+    codecs = (codec, DECOMPRESSED) if codec else ()
     for piece in pieces:
         end, continuing = start + len(piece), None
         ended: list[tuple[int, int, StoredBlock]] = []
@@ -59,7 +61,7 @@ def find_reusable_blocks(
             for block, first, stop in zip(stored.blocks, *places, strict=True):
                 # If its first records are at the expected distance, no other record came in
                 # between.
-                if block.codec != codec or (first < start and (block, first) != incomplete):
+                if block.codec not in codecs or (first < start and (block, first) != incomplete):
                     continue
                 if stop > end:
                     continuing = block, first

@@ -4,8 +4,8 @@ The output matches RocksDB's SstFileWriter for format version 4 with CRC-32C, so
 later can ingest it: all sequence numbers are 0, and two properties allow a global sequence number
 to be assigned. `bkctl.sst.format` documents the file format.
 
-A source block is reused without recompression if all its records are written consecutively and it
-already has the output codec (`block_reuse`).
+A source block is not encoded again if all its records are written consecutively (`block_reuse`),
+and not compressed again if it also has the output codec.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from operator import itemgetter
 import numpy as np
 
 from bkctl.codec.crc32c import masked_crc32c
-from bkctl.codec.stored_blocks import StoredBlock
+from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
@@ -97,7 +97,9 @@ class TableBuilder:
         self._value_bytes += value_bytes
         self._pending.append(BlockRows(keys, values))
         self._pending_bytes += key_bytes + value_bytes
-        if self._pending_bytes >= _FLUSH_BYTES:
+        # Reused blocks gain nothing from waiting. Only the first and the last can be incomplete.
+        has_blocks = values.blocks is not None and len(values.blocks.blocks) > 2
+        if has_blocks or self._pending_bytes >= _FLUSH_BYTES:
             self._flush()
         if self._pending:
             # Copy the few pending records, so that they do not keep their large read buffer alive.
@@ -145,6 +147,7 @@ class TableBuilder:
         for first, end, last_key, block in reusable:
             is_loose[first:end] = False
             blocks.append((end - 1, last_key, block))
+        blocks = self._compressed(blocks)
         loose = np.flatnonzero(is_loose)
         if len(loose):
             blocks += self._encode_new_blocks(pieces, loose)
@@ -154,6 +157,18 @@ class TableBuilder:
         written = _contiguous_chunks(block for _, _, block in blocks)
         self._offset += sum(map(len, written))
         self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
+
+    def _compressed(self, blocks: list[_Placed]) -> list[_Placed]:
+        """Compress those of the reused `blocks` that are decompressed, and return all of them."""
+        plain = [block.view for _, _, block in blocks if block.codec == DECOMPRESSED]
+        if not plain:
+            return blocks
+        buffer = np.empty(sum(map(len, plain)) + BLOCK_TRAILER_SIZE * len(plain), np.uint8)
+        stored = iter(self._stored(plain, buffer.data, self._type))
+        return [
+            (row, key, next(stored) if block.codec == DECOMPRESSED else block)
+            for row, key, block in blocks
+        ]
 
     def _encode_new_blocks(self, pieces: Sequence[BlockRows], index: I64) -> Iterator[_Placed]:
         """Encode and compress the records at the ascending positions `index` into new data blocks.
@@ -168,7 +183,10 @@ class TableBuilder:
         blocks = encode_blocks(keys, values, BLOCK_SIZE, breaks, spare=BLOCK_TRAILER_SIZE)
         last_rows = index[blocks.last_rows].tolist()
         last_keys = keys.take(blocks.last_rows).tolist()
-        stored = self._stored(blocks.data.data, blocks.bounds, self._type)
+        # Compress in place: the spare bytes keep the output from overtaking the input.
+        buffer = blocks.data.data
+        plain = (buffer[start:stop] for start, stop in pairwise(blocks.bounds))
+        stored = self._stored(plain, buffer, self._type)
         return zip(last_rows, last_keys, stored, strict=True)
 
     def _index(self) -> bytes:
@@ -185,25 +203,24 @@ class TableBuilder:
         )
 
     def _add_block(self, plain: bytes, compression: int = NONE) -> BlockHandle:
-        buffer = memoryview(bytearray(BLOCK_TRAILER_SIZE) + plain)
-        (block,) = self._stored(buffer, (BLOCK_TRAILER_SIZE, len(buffer)), compression)
+        buffer = memoryview(bytearray(len(plain) + BLOCK_TRAILER_SIZE))
+        (block,) = self._stored([memoryview(plain)], buffer, compression)
         handle = BlockHandle(self._offset, block.stop - BLOCK_TRAILER_SIZE)
         self._offset = handle.end
         self._written.append(block.view)
         return handle
 
     def _stored(
-        self, buffer: memoryview, bounds: Sequence[int], compression: int
+        self, blocks: Iterable[memoryview], buffer: memoryview, compression: int
     ) -> list[StoredBlock]:
-        """Compress the SST blocks in `buffer` in place, add their trailers, and return them.
+        """Compress SST `blocks` into `buffer`, add their trailers, and return them.
 
-        `bounds` holds the offsets of the block boundaries, and `compression` is RocksDB's
-        compression type. A block stays uncompressed unless compression saves an eighth of its size.
-        `buffer` must start with room for one trailer per block.
+        `compression` is RocksDB's compression type. A block stays uncompressed unless compression
+        saves an eighth of its size. `buffer` needs room for the uncompressed blocks with trailers.
         """
         stop, stored = 0, []
-        for first, block_end in pairwise(bounds):
-            start, size, plain = stop, block_end - first, buffer[first:block_end]
+        for plain in blocks:
+            start, size = stop, len(plain)
             payload = plain if compression == NONE else self._compress(plain)
             kind = compression if len(payload) < size - size // 8 else NONE
             head = b"" if kind in (NONE, SNAPPY) else _uvarint(size)

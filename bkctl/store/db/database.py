@@ -42,7 +42,7 @@ class Database:
     hidden: HiddenKeys | None = None
     """Keys that are excluded from all scans started after this is set."""
     reused_codec = ""
-    """RocksDB's name of the codec whose compressed blocks scans return with their records."""
+    """RocksDB's name of a writer's codec; if set, scans return reusable blocks with records."""
 
     def __init__(self, db_dir: Path, source: Path, levels: int | None = None) -> None:
         """Open the RocksDB directory `db_dir` read-only.

@@ -41,8 +41,8 @@ class Ways(Struct, frozen=True):
     - `plain`: a function that starts a slower scan through RocksDB if bkctl's own reader fails.
       Its arguments are the key to start at and the reader's error.
     - `blobs`: the reader for values in Titan's blob files.
-    - `reused_codec`: the compression codec of the backup being written. Blocks that already use
-      this codec are also kept compressed, so that they can be copied into the backup.
+    - `reused_codec`: the compression codec of the backup being written. If it is set, records
+      come with their blocks, so that these can be reused in the backup.
     """
 
     tables: Callable[[], Tables]

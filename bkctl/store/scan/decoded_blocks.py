@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.stored_blocks import StoredBlocks
+from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock, StoredBlocks
 from bkctl.errors import BkctlError
 from bkctl.sst.read.batch_decoder import Columns, decode_blocks, row_counts
 from bkctl.sst.read.compressed_blocks import PackedBlocks, unpack
@@ -18,6 +18,8 @@ KIND_BITS = 8
 _KIND_MASK = 0xFF
 # Sequence number 0, a value.
 _PLAIN_TRAILER = 1
+# Smaller blocks would compress worse than the blocks that a writer encodes itself.
+_MIN_RECOMPRESSED = 24 << 10
 
 
 class UnreadableError(BkctlError):
@@ -28,10 +30,12 @@ class FileBlocks(Struct, frozen=True):
     """Data blocks read from one SST file.
 
     `sequence` is the sequence number of all their records, or None if each record has its own.
+    `for_reuse` says that an SST writer should get the blocks with their records.
     """
 
     blocks: PackedBlocks
     sequence: int | None
+    for_reuse: bool = False
 
     def __len__(self) -> int:
         return len(self.blocks)
@@ -43,7 +47,7 @@ class FileBlocks(Struct, frozen=True):
 
     def first(self, count: int) -> FileBlocks:
         """Return the first `count` blocks."""
-        return FileBlocks(self.blocks.first(count), self.sequence)
+        return FileBlocks(self.blocks.first(count), self.sequence, self.for_reuse)
 
 
 def uncompressed_block_sizes(file_blocks: Sequence[FileBlocks]) -> list[int]:
@@ -75,38 +79,63 @@ def records(
         # contain.
         columns.values.blocks = _stored_blocks(columns, file_blocks, blocks)
     if any(group.sequence is not None for group in file_blocks):
-        counts = list(map(len, file_blocks))
-        ingested = np.repeat([group.sequence is not None for group in file_blocks], counts)
-        sequences = np.array([group.sequence or 0 for group in file_blocks], np.uint64)
-        rows = row_counts(columns, blocks)
-        if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
+        _add_sequences(columns, file_blocks, blocks)
+    return columns
+
+
+def _add_sequences(
+    columns: Columns, file_blocks: Sequence[FileBlocks], blocks: PlainBlocks
+) -> None:
+    """Give the records of ingested files the sequence number of their file."""
+    last_blocks = np.cumsum(list(map(len, file_blocks))) - 1
+    stops = np.cumsum(row_counts(columns, blocks))[last_blocks].tolist()
+    for group, start, stop in zip(file_blocks, [0, *stops], stops, strict=False):
+        if group.sequence is None:
+            continue
+        trailers = columns.trailers[start:stop]
+        if int(trailers.max(initial=0)) > _KIND_MASK:
             raise UnreadableError(
                 "cannot read the SST file directly: the records of an ingested SST file have "
                 "their own sequence numbers instead of one for the entire file, which bkctl's "
                 "built-in reader does not support"
             )
-        trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
-        columns.trailers |= np.repeat(trailers, rows)
-    return columns
+        trailers |= np.uint64(group.sequence) << np.uint64(KIND_BITS)
 
 
 def _stored_blocks(
     columns: Columns, file_blocks: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> StoredBlocks | None:
-    """Return the compressed blocks that can be copied unchanged into a backup's SST file, or None.
+    """Return the blocks that a backup's SST file can include without re-encoding them, or None.
 
-    A block can be copied if it holds only Put records with sequence number 0. The arguments are the
+    A block qualifies if it holds only Put records with sequence number 0. It is returned as stored
+    if the reader has tagged it with its codec, and otherwise decompressed. The arguments are the
     same data in three forms: decoded (`columns`), compressed (`file_blocks`) and decompressed
     (`blocks`).
     """
-    if not any(group.blocks.stored[0].codec for group in file_blocks):
+    if not any(group.for_reuse for group in file_blocks):
         return None
-    stored = [block for group in file_blocks for block in group.blocks.stored]
+    is_plain = columns.trailers == _PLAIN_TRAILER
+    if not is_plain.any():
+        return None
     counts = row_counts(columns, blocks)
     firsts = np.cumsum(counts) - counts
-    is_reusable = np.logical_and.reduceat(columns.trailers == _PLAIN_TRAILER, firsts)
+    ends = np.cumsum(blocks.sizes) + blocks.start
+    is_reusable = np.logical_and.reduceat(is_plain, firsts)
     # The last byte has flags for features that not every reader supports, such as a hash index.
-    is_reusable &= blocks.data[np.cumsum(blocks.sizes) + (blocks.start - 1)] == 0
-    index = [number for number in np.flatnonzero(is_reusable).tolist() if stored[number].codec]
-    kept = [stored[number] for number in index]
+    is_reusable &= blocks.data[ends - 1] == 0
+    is_reusable &= np.repeat(
+        [group.for_reuse for group in file_blocks], list(map(len, file_blocks))
+    )
+    stored = [block for group in file_blocks for block in group.blocks.stored]
+    buffer, stops = blocks.data.data, ends.tolist()
+    index, kept = [], []
+    for number in np.flatnonzero(is_reusable).tolist():
+        block = stored[number]
+        if not block.codec:
+            size, stop = blocks.sizes[number], stops[number]
+            if size < _MIN_RECOMPRESSED:
+                continue
+            block = StoredBlock(DECOMPRESSED, buffer, stop - size, stop)
+        index.append(number)
+        kept.append(block)
     return StoredBlocks(kept, firsts[index], counts[index]) if kept else None

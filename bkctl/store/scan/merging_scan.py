@@ -70,8 +70,8 @@ class MergedScan:
         - `tables`: the store's SST files.
         - `first`: about how many bytes the first batch reads from each sorted run of SST files.
         - `suffixes`: a filter on MVCC timestamps. Records that do not match may be omitted.
-        - `reused_codec`: a compression codec. If there is no filter, blocks that use this codec are
-          also kept in compressed form, so that an SST writer can copy them.
+        - `reused_codec`: the codec of an SST writer. If it is set and there is no filter, the
+          records come with their blocks, so that the writer need not encode them again.
 
         Raise UnreadableError or CorruptionError if this reader cannot read the files.
         """

@@ -44,7 +44,7 @@ class Cursor:
     - `size`: the uncompressed size of those blocks.
     - `taken`: the number of bytes decoded so far.
 
-    Blocks compressed with `reused_codec` are also kept compressed, for an SST writer to copy.
+    If `reused_codec` is set, the blocks are kept for an SST writer that uses this codec.
     """
 
     def __init__(
@@ -117,9 +117,10 @@ class Cursor:
     def _read_blocks(self, table: SstTable, level: int) -> None:
         # Flushed records have sequence numbers, so their blocks cannot be reused unchanged.
         is_flushed = level == 0 and table.sequence is None
-        is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
-        stretch = table.read(self._block, self._planned, most, for_reuse=is_reused)
+        stretch = table.read(
+            self._block, self._planned, most, "" if is_flushed else self._reused_codec
+        )
         self._read_starts.append((self._file, self._block, self._stop))
         size, stop = stretch.size, self._block + len(stretch)
         self._ratio = size / table.stored_bytes(self._block, stop)

@@ -144,20 +144,19 @@ class SstTable:
         """Return the block's on-disk size in bytes."""
         return self._sizes[block]
 
-    def read(
-        self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False
-    ) -> FileBlocks:
+    def read(self, first: int, stop: int, plain_bytes: int, reused_codec: str = "") -> FileBlocks:
         """Read the data blocks numbered `[first, stop)`, without decompressing them.
 
         Reading stops early, after at least one block, once the blocks total `plain_bytes` bytes.
-        With `for_reuse`, blocks that another SST file can include unchanged are marked. Raise
+        `reused_codec` is the codec of an SST file that may reuse the blocks, if there is one. Raise
         CorruptionError or StorageError on failure.
         """
         # A block is almost never larger on disk than uncompressed.
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
         handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
-        blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=for_reuse)
-        return FileBlocks(blocks, self.sequence)
+        is_copied = reused_codec == self.codec
+        blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=is_copied)
+        return FileBlocks(blocks, self.sequence, for_reuse=bool(reused_codec))
 
     def read_single(self, numbers: Sequence[int], plain_bytes: int) -> FileBlocks:
         """Read the data blocks with the given ascending `numbers`, which need not be adjacent.

@@ -6,12 +6,12 @@ import random
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain, cycle
+from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import Any
 
 import pytest
-from rocksdict import IngestExternalFileOptions, Options, Rdict
+from rocksdict import BlockBasedOptions, IngestExternalFileOptions, Options, Rdict
 
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
@@ -133,3 +133,39 @@ def test_reusing_blocks_does_not_change_the_records(tmp_path: Path) -> None:
         shutil.rmtree(folder)
     print(f"of {dict(seen)} blocks, {dict(taken)} were taken over")
     assert taken.total() > seen.total() // 4
+
+
+class StoreOfLargeBlocks(LayeredStore):
+    """A store whose blocks are large enough to be compressed again without re-encoding."""
+
+    def _draw_options(self) -> Options:
+        options, table = super()._draw_options(), BlockBasedOptions()
+        table.set_block_size(32 << 10)
+        table.set_block_restart_interval(self.rng.choice([7, 16]))
+        options.set_block_based_table_factory(table)
+        return options
+
+
+def decompressed_blocks(paths: Iterable[Path]) -> Iterator[bytes]:
+    for path in paths:
+        with FileReader(path) as reader:
+            sst = SstReader(reader, path.name, ingested=True)
+            yield from map(sst.read_block, sst.blocks())
+
+
+def test_blocks_with_another_codec_are_only_recompressed(tmp_path: Path) -> None:
+    rng = random.Random(ROWS)
+    pairs = cycle([("lz4", "zstd"), ("zstd", "none"), ("none", "lz4"), ("snappy", "zstd")])
+    seen = taken = 0
+    for number, (stored, wanted) in enumerate(islice(pairs, rounds(3, soak=200))):
+        store = StoreOfLargeBlocks(tmp_path / str(number) / "store", stored, 6000, rng)
+        store.fill()
+        for _ in range(rng.randrange(4)):
+            store.change()
+        store.close()
+        blocks = set(decompressed_blocks(store.path.glob("*.sst")))
+        files = compare(store.path, wanted, **window(rng, number))
+        seen += len(blocks)
+        taken += len(blocks & set(decompressed_blocks(files)))
+        shutil.rmtree(store.path.parent)
+    assert taken > seen // 8
