@@ -63,6 +63,8 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import Storage
 
+_SEGMENTS, _SEGMENTS_PER_RANGE = 1 << 15, 256
+
 
 def run_plan(
     job: Job,
@@ -202,7 +204,15 @@ def _build_task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
         has_free_core=request.jobs < cores(),
         bypassed=_bypassed(job),
+        most_segments=_most_segments(job, read),
     )
+
+
+def _most_segments(job: Job, read: ReadPlan) -> int:
+    """Return how many segments a range may have, so that the report's size stays bounded."""
+    if job.request.cipher is not None:
+        return 1  # The report is not encrypted, and would reveal the segments' first keys.
+    return max(1, min(_SEGMENTS_PER_RANGE, _SEGMENTS // max(1, len(read.plan.ranges))))
 
 
 def _bypassed(job: Job) -> tuple[int, ...]:

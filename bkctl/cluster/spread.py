@@ -27,15 +27,10 @@ def spread_over_stores(
     by_region = [{status.region_id: status for status in survey} for survey in surveys]
 
     def spread(choice: Choice) -> Choice:
-        best = choice.best
-        if best is None or choice.unfit or best.number not in choice.decided:
-            return choice
         identical = [
             ReplicaCandidate(number, status)
             for number in choice.decided
-            if (status := by_region[number][choice.region_id]).has_data
-            and _position(status) == _position(best.replica_status)
-            and not status.trouble
+            if is_identical(choice, number, status := by_region[number][choice.region_id])
         ]
 
         def rank(replica: ReplicaCandidate) -> tuple[bool, bytes]:
@@ -46,6 +41,20 @@ def spread_over_stores(
         return replace(choice, best=max(identical, key=rank)) if identical else choice
 
     return {region_id: spread(choice) for region_id, choice in choices.items()}
+
+
+def is_identical(choice: Choice, number: int, status: ReplicaStatus) -> bool:
+    """Return whether the replica on the store at index `number` can replace the selected one."""
+    best = choice.best
+    return (
+        best is not None
+        and not choice.unfit
+        and best.number in choice.decided
+        and number in choice.decided
+        and status.has_data
+        and not status.trouble
+        and _position(status) == _position(best.replica_status)
+    )
 
 
 def _position(status: ReplicaStatus) -> tuple[object, ...]:

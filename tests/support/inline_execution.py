@@ -23,13 +23,13 @@ import typer.testing
 
 from bkctl.cli import app
 from bkctl.errors import BkctlError
+from bkctl.mvcc.scan import changed_files
 from bkctl.process.helper import Helper
 from bkctl.process.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog import summary
-from bkctl.store.db import range_files as holders
 from bkctl.store.snapshot import snapshot as view
 
 IN_USE: set[Path] = set()
@@ -56,7 +56,7 @@ def inline() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.testing, "_get_command", lambda _: group)
         # Small stores are looked at as large ones are.
-        patch.setattr(holders, "_WORTH_IT", 0)
+        patch.setattr(changed_files, "_WORTH_IT", 0)
         for own, stand_in in ((Helper, _Helper), (WorkerPool, _Pool), (Threads, _Threads)):
             for name, value in vars(stand_in).items():
                 if callable(value) or isinstance(value, property):

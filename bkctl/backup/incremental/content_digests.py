@@ -150,12 +150,13 @@ def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> It
     """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
 
     The digest covers the keys of all `members` together. If the members are read at different Raft
-    log positions, they cannot be merged and are returned unchanged.
+    log positions, or for a per-store backup, whose checkpoints must each lie within one Region,
+    they cannot be merged and are returned unchanged.
     """
     first = members[0]
     if len(members) == 1:
         return (replace(first, content=content.digest),)
-    if any(member.as_of != first.as_of for member in members):
+    if len(first.as_of) > 1 or any(member.as_of != first.as_of for member in members):
         return members
     joined = JoinedRange(
         first.region,

@@ -19,7 +19,7 @@ from bkctl.backup.parts.state import PartState
 from bkctl.cluster.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report import PartNote
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.key_set import Content, KeyRange
 
 
 class Gathered(Struct, frozen=True):
@@ -62,8 +62,11 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
     for each in used:
         result.files += each.record.files
         result.decided_locks += each.record.decided_locks
+        keys = KeyRange(each.record.start_key, each.record.end_key)
         if each.record.is_in_full:
-            result.in_full.append(KeyRange(each.record.start_key, each.record.end_key))
+            result.in_full.append(keys)
+        if each.record.content:
+            result.contents.append(Content(keys, each.record.content))
     result.files.sort(key=lambda file: (file.start_key, file.name))
     # Only ranges that were skipped entirely count as unchanged.
     untouched = {each.span for each in used if each.is_skipped}

@@ -376,6 +376,7 @@ class _Sealing:
                 len(plan.skipped) + len(gathered.unchanged),
             ),
             covered=covered,
+            contents=tuple(gathered.result.contents),
             complete_through=base.through.after(covered).least(self._asked),
             uncovered=cover.uncovered,
             replicas=chosen_notes(plan, quorum.choices, quorum.states),

@@ -21,6 +21,7 @@ from bkctl.backup.model.key_coverage import (
 from bkctl.backup.model.range_progress import group_by_store
 from bkctl.backup.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
 from bkctl.backup.plan.assignment import Assignment
+from bkctl.backup.plan.base_stores import prefer_base_stores
 from bkctl.backup.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
 from bkctl.backup.worker.messages import StoreSnapshotRef
 from bkctl.codec.memcomparable import encode
@@ -110,7 +111,10 @@ def plan_reads(
     notes = [*_notes(regions.region_map.origin, stores.first), *found.notes]
     chosen = regions.chosen
     if stores.choices is not None and chosen is not None:
-        replicas = chosen_notes(plan, stores.choices, stores.sources)
+        choices = stores.choices
+        if base.sums and regions.assignment is None:
+            plan, choices = prefer_base_stores(plan, choices, stores.sources, base.sums)
+        replicas = chosen_notes(plan, choices, stores.sources)
     else:
         replicas = replica_notes(plan, stores.replica_statuses, job.store_id or None)
     planned = {brange.region.id for brange in plan.ranges}

@@ -106,6 +106,7 @@ class BackupTask(Struct, frozen=True):
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
+    - `most_segments`: the most segments that are recorded per range for the next backup.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -131,6 +132,7 @@ class BackupTask(Struct, frozen=True):
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()
     writes_checkpoints: bool = True
+    most_segments: int = 1
 
     @property
     def raw_layout(self) -> RawLayout:
@@ -228,7 +230,8 @@ class RangeDone(Struct, frozen=True):
     """A worker's report that a key range is backed up and its files are saved.
 
     `files` is empty if the range has no visible data, or if it is unchanged since the base backup.
-    `content` is the digest of the range's visible keys, or empty if unknown.
+    `content` describes the range for the next backup (`bkctl.mvcc.scan.changed_segments`), or is
+    empty.
     """
 
     number: int

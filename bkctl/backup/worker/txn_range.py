@@ -9,20 +9,17 @@ output is split at the range boundaries:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-
-import numpy as np
+from collections.abc import Callable, Iterable, Sequence
 
 from bkctl.backup.worker import raw_range as raw_ranges
 from bkctl.backup.worker.file_rotation import RangeFiles
 from bkctl.backup.worker.messages import BackupTask, RangeOutput
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.mvcc.entries.key_digest import SIZE as KEY_SUM_SIZE
-from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.entries.key_digest import SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.mvcc.format.version_batch import decode_timestamps
-from bkctl.mvcc.scan.changed_scan import BaseMismatchError, ChangedScanner
+from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
+from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
@@ -30,11 +27,6 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
-from bkctl.store.db.range_files import fingerprint_range_files
-
-# GC affects some key ranges of a store and not others, so past successes earn limited credit.
-_MOST_CREDIT = 4
-_CREDIT_WITHOUT_TRYING = 1 / 32
 
 Advance = Callable[[int, int], None]
 """A callback for each batch, with the records and uncompressed bytes so far; it
@@ -46,17 +38,12 @@ class BaseChain:
     """The earlier backups with which a worker compares key ranges during an incremental backup.
 
     The backups are opened on first use.
-
-    `credit` is a score that decides whether to compare a range's digest before comparing its
-    records. That saves work if the range is unchanged, but costs a second scan if it has changed.
-    The score rises with each match and falls with each mismatch. Digests are skipped while it is
-    negative.
     """
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
         self._storage, self._task = storage, task
         self._records: ChainRecords | None = None
-        self.credit = 0.0
+        self.chain = Chain(task.start_ts, lambda lower, upper: self.records().scan(lower, upper))
 
     def records(self) -> ChainRecords:
         """Return a reader for the records of the base backup chain, opening it on first use."""
@@ -97,7 +84,7 @@ class Ranges:
         self.newest_ts = 0
         """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
-        """The digest of the visible keys of the last range processed, or empty if unknown."""
+        """The encoded segments of the last range processed, or empty if they are unknown."""
 
     def backup(
         self,
@@ -134,37 +121,35 @@ class Ranges:
             return pending
         if place >= self._stop:
             self._begin(place, database)
+        recorder = Recorder(database, task.end_ts, task.content_key, task.most_segments)
         if self._shared is not None:
             files = self._open_output(place, saver)
             try:
-                return self._fill(files, self._shared, brange, database, advance)
+                return self._fill(files, self._shared, brange, recorder, advance)
             except CancelledError:
                 raise
             except BkctlError:
                 # The error may be in a later range, so retry this range with its own scan.
                 files.discard()
                 self._shared, self._stop = None, place + 1
-
-        def alone(key_sum: bytes = b"") -> list[PendingFile]:
-            scanner = self._scanner(place, place + 1, database, key_sum)
-            locks = scanner.check_locks(decider, bypass)
-            files = self._open_output(place, saver)
-            try:
-                pending = self._fill(files, scanner, brange, database, advance)
-            except BaseMismatchError:
-                files.discard()
-                raise
-            base.credit += 1 if key_sum else _CREDIT_WITHOUT_TRYING
-            if decided is not None:
-                decided.extend(locks)
-            return pending
-
-        base = self._open_base()
-        try:
-            return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
-        except BaseMismatchError:
-            base.credit = min(base.credit, _MOST_CREDIT) - 1
-        return alone()
+        if brange.is_compared:
+            bounds = brange.data_start_key, brange.data_end_key
+            scanner: EntryScanner = ChangedScanner(
+                recorder,
+                self._open_base().chain,
+                decode_segments(brange.content, *bounds).segments,
+                brange.data_end_key,
+                lambda: advance(files.total_kvs, files.total_bytes),
+            )
+        else:
+            scanner = self._scanner(place, place + 1, database)
+        locks = scanner.check_locks(decider, bypass)
+        recorder.has_decided = bool(locks)
+        files = self._open_output(place, saver)
+        pending = self._fill(files, scanner, brange, recorder, advance)
+        if decided is not None:
+            decided.extend(locks)
+        return pending
 
     def _open_output(self, place: int, saver: Saver) -> RangeOutput:
         task, brange = self._task, self._ranges[place]
@@ -172,60 +157,25 @@ class Ranges:
         return RangeFiles(task, saver, brange) if files is None else files
 
     def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
-        """Return whether a range matches the base backup, and so need not be backed up.
+        """Return whether a RawKV range matches the base backup, and so need not be backed up.
 
         Raise the same errors as `backup`.
         """
         task, brange = self._task, self._ranges[place]
-        if task.is_raw:
-            return raw_ranges.is_unchanged(task, brange, database, advance)
-        self.content = brange.content
-        bounds = brange.data_start_key, brange.data_end_key
-        if not brange.content or database.scan("lock", *bounds).take(1):
-            return False
-        base_digest, base_fingerprint = brange.content[:KEY_SUM_SIZE], brange.content[KEY_SUM_SIZE:]
-        if base_fingerprint and base_fingerprint == fingerprint_range_files(
-            database, "write", *bounds
-        ):
-            return True
-        scanner = EntryScanner(database, *bounds, 0, task.end_ts, deletes_after=task.start_ts)
-        visible_keys = KeySum(task.content_key)
-        for keys, _ in scanner.shown():
-            advance(0, 0)
-            if (decode_timestamps(keys) > np.uint64(task.start_ts)).any():
-                return False
-            visible_keys.add(keys)
-        self.newest_ts = max(self.newest_ts, scanner.newest_ts)
-        self.content = visible_keys.digest() + self._fingerprint_files(database, scanner, brange)
-        return visible_keys.digest() == base_digest
-
-    def _fingerprint_files(
-        self, database: Database, scanner: EntryScanner, brange: BackupRange
-    ) -> bytes:
-        """Return a fingerprint of a key range's write CF SST files, for later backups to detect
-        changes.
-
-        Return b"" (no fingerprint) if the range has commits after this backup's end timestamp. A
-        later backup must read those commits even if the files have not changed.
-        """
-        if scanner.newest_ts > self._task.end_ts:
-            return b""
-        return fingerprint_range_files(
-            database, "write", brange.data_start_key, brange.data_end_key
-        )
+        return task.is_raw and raw_ranges.is_unchanged(task, brange, database, advance)
 
     def _fill(
         self,
         files: RangeOutput,
         scanner: EntryScanner,
         brange: BackupRange,
-        database: Database,
+        recorder: Recorder,
         advance: Advance,
     ) -> list[PendingFile]:
         """Write the scanner's entries for one range to `files`, and return the saved files."""
         self.content = b""
         scans_all_keys = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
-        visible_keys = KeySum(self._task.content_key)
+        visible_keys = SegmentSums(recorder.secret, brange.data_start_key, recorder.most_segments)
         try:
             while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
                 advance(files.total_kvs, files.total_bytes)
@@ -234,19 +184,21 @@ class Ranges:
                 files.write(batch, scanner.long_values)
                 # Free the batch before the next one is read.
                 del batch
-            if scans_all_keys:
-                self.content = visible_keys.digest() + self._fingerprint_files(
-                    database, scanner, brange
-                )
-            elif isinstance(scanner, ChangedScanner):
-                digest = scanner.shown_keys.digest()
-                self.content = digest + self._fingerprint_files(database, scanner, brange)
+            if isinstance(scanner, ChangedScanner):
+                self._note_segments(brange, scanner.segments)
+            elif scans_all_keys:
+                segments = recorder.describe(visible_keys, brange.data_end_key, scanner.newest_ts)
+                self._note_segments(brange, segments)
             return files.finish()
         except BaseException:
             files.abandon()
             raise
         finally:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
+
+    def _note_segments(self, brange: BackupRange, segments: Iterable[Segment]) -> None:
+        found = Segments(self._task.views[brange.view].store_id, tuple(segments))
+        self.content = encode_segments(found, brange.data_end_key)
 
     def _begin(self, place: int, database: Database) -> None:
         """Start a scan that the job's key range number `place` shares with the adjacent ranges
@@ -269,15 +221,10 @@ class Ranges:
         self._shared = self._scanner(place, stop, database) if is_shared else None
         self._stop = max(stop, place + 1)
 
-    def _scanner(
-        self, place: int, stop: int, database: Database, key_sum: bytes = b""
-    ) -> EntryScanner:
+    def _scanner(self, place: int, stop: int, database: Database) -> EntryScanner:
         first, last = self._ranges[place], self._ranges[stop - 1]
         start_ts, end_ts = self._task.start_ts, self._task.end_ts
         bounds = first.data_start_key, last.data_end_key
-        if first.is_compared:
-            base = key_sum or self._open_base().records().scan(*bounds)
-            return ChangedScanner(database, *bounds, start_ts, end_ts, base, self._task.content_key)
         return EntryScanner(database, *bounds, 0 if first.takes_all else start_ts, end_ts)
 
 

@@ -10,10 +10,14 @@ import hashlib
 from collections.abc import Iterable
 
 import numpy as np
+from msgspec import Struct
 
-from bkctl.codec.strings import U64, ByteStrings, transposed
+from bkctl.codec.strings import U64, ByteStrings, Mask, transposed
+from bkctl.mvcc.format.keys import TS_SIZE
 
 SIZE = 16
+SEGMENT_KEYS = 1 << 16
+"""The number of keys after which a segment ends, unless that would result in too many segments."""
 _MASK = (1 << 64) - 1
 _PURPOSE = b"bkctl key sum"
 
@@ -35,7 +39,11 @@ class KeySum:
 
     def add(self, keys: ByteStrings) -> None:
         """Add keys in any order; each key must be added only once."""
-        self.add_numbers(self.numbers(keys))
+        self.add_selected(keys, self.numbers(keys))
+
+    def add_selected(self, keys: ByteStrings, numbers: U64, selected: Mask | None = None) -> None:
+        """Add the `selected` ones of `keys`, or all; `numbers` are the hashes of all of them."""
+        self.add_numbers(numbers if selected is None else numbers[selected])
 
     def numbers(self, keys: ByteStrings) -> U64:
         """Return a 64-bit hash of each key."""
@@ -66,6 +74,61 @@ class KeySum:
     def digest(self) -> bytes:
         """Return the digest of all keys added so far."""
         return b"".join(each.to_bytes(8, "big") for each in self._sums)
+
+
+def add_digests(digests: Iterable[bytes]) -> bytes:
+    """Return the digest of the union of disjoint sets, given the digest of each."""
+    halves = np.frombuffer(b"".join(digests), ">u8").reshape(-1, 2)
+    return bytes(halves.sum(axis=0, dtype=np.uint64).astype(">u8").tobytes())
+
+
+class _Part(Struct):
+    start: bytes
+    count: int
+    digest: bytes
+
+    def extended(self, following: _Part) -> _Part:
+        digest = add_digests((self.digest, following.digest))
+        return _Part(self.start, self.count + following.count, digest)
+
+
+class SegmentSums(KeySum):
+    """Digests of consecutive segments of a key range, which are cut as the keys arrive.
+
+    Keys must be added in order, with at most one version of each.
+    """
+
+    def __init__(self, secret: bytes, lower: bytes, most: int) -> None:
+        """Start a range at the data key `lower`, to be cut into at most `most` segments."""
+        super().__init__(secret)
+        self._most, self._step = most, SEGMENT_KEYS
+        self._parts: list[_Part] = []
+        self._start, self._count = lower, 0
+
+    def add_selected(self, keys: ByteStrings, numbers: U64, selected: Mask | None = None) -> None:
+        if selected is not None:
+            numbers = numbers[selected]
+        if not len(numbers):
+            return
+        if self._count >= self._step:
+            self._cut(keys[0 if selected is None else int(selected.argmax())][:-TS_SIZE])
+        self._count += len(numbers)
+        self.add_numbers(numbers)
+
+    def segments(self) -> list[tuple[bytes, bytes]]:
+        """Return the first data key, without a timestamp, and the digest of each segment."""
+        parts = [*self._parts, _Part(self._start, self._count, self.digest())]
+        if len(parts) > self._most or (self._parts and 2 * self._count < self._step):
+            parts[-2:] = [parts[-2].extended(parts[-1])]
+        return [(part.start, part.digest) for part in parts]
+
+    def _cut(self, start: bytes) -> None:
+        parts = [*self._parts, _Part(self._start, self._count, self.digest())]
+        if len(parts) > self._most:
+            pairs = zip(parts[::2], parts[1::2], strict=False)
+            parts = [first.extended(second) for first, second in pairs] + parts[len(parts) & ~1 :]
+            self._step *= 2
+        self._parts, self._start, self._count, self._sums = parts, start, 0, [0, 0]
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:

@@ -80,6 +80,8 @@ class ChangedRecords:
         self._ours = _StoreSide(visible, form, visible_keys)
         self._theirs = _ChainSide(chain, form, visible_keys)
         self._form = form
+        self.has_removed = False
+        """Whether the store no longer shows some version that the chain shows."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next keys that changed since the base backup, with their records.
@@ -122,6 +124,7 @@ class ChangedRecords:
         found = [(key, visible[key]) for key in new]
         replaced = {key: deleted[key] for key in deleted.keys() & changed.keys()}
         for key in known - visible.keys():
+            self.has_removed = True
             user_key, ts = key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])
             if user_key in changed:
                 replaced[user_key] = key
@@ -212,7 +215,7 @@ class _StoreSide:
         if not len(self._values) and (read := next(self._visible, None)) is not None:
             keys, self._values = read
             self._keys = _Keys(keys, self._sum.numbers(keys))
-            self._sum.add_numbers(self._keys.numbers[self._form.is_put(self._values)])
+            self._sum.add_selected(keys, self._keys.numbers, self._form.is_put(self._values))
             self.reached = keys[len(keys) - 1][:-TS_SIZE]
         return len(self._values) > 0
 

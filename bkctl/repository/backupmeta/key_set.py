@@ -44,7 +44,7 @@ class Content(Struct, frozen=True, gc=False):
 
     For RawKV data, the digest is a hash of the key-value pairs (`bkctl.mvcc.entries.raw_digest`).
     For MVCC data, it is a sum of per-key digests (`bkctl.mvcc.entries.key_digest`). That sum may be
-    followed by a fingerprint of the store's files for the range (`bkctl.store.db.range_files`).
+    followed by a description of the range's segments (`bkctl.mvcc.scan.changed_segments`).
     """
 
     keys: KeyRange

@@ -1,4 +1,4 @@
-"""Test that a range is not read if its SST files are unchanged since the base backup."""
+"""Test that a range is not scanned if its large SST files are unchanged since the base backup."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.worker import txn_range as ranges
+from bkctl.backup.worker import txn_range
+from bkctl.mvcc.scan import changed_scan
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.region_map import RegionMap
 from tests.regions.maps import txn_region
@@ -26,7 +27,8 @@ class Scans:
             self.found.append(lower)
             return EntryScanner(database, lower, *rest, **options)  # type: ignore[arg-type]
 
-        patch.setattr(ranges, "EntryScanner", scanner)
+        for module in (txn_range, changed_scan):
+            patch.setattr(module, "EntryScanner", scanner)
 
     @property
     def regions(self) -> set[int]:
@@ -46,7 +48,7 @@ def nights(tmp_path: Path) -> Nights:
     return made
 
 
-def test_only_ranges_with_different_sst_files_are_read(
+def test_only_ranges_whose_large_files_changed_are_scanned(
     nights: Nights, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with inline():
@@ -65,8 +67,8 @@ def test_only_ranges_with_different_sst_files_are_read(
         nights.put(b"a03", 25, b"new")  # and one that only reaches over the second region
         nights.put(b"zz", 25, b"new")
         nights.restart()
-        nights.back_up("three", 30)
-        assert scans.regions == {1, 2}
+        assert nights.back_up("three", 30).total_kvs == 2
+        assert scans.regions == set()
         assert nights.shown() == nights.there
 
         nights.restart()

@@ -1,0 +1,300 @@
+"""Finds the changes in a key range by reading only its small SST files, if the large ones remain.
+
+    last backup    overlay   |--a--|  |-b-|          read, and recorded as a digest of its records
+                   bulk      |---x---|---y---|       recorded as a hash of the files' identities
+
+    now            overlay   |----c----|  |-d-|      a and b were compacted, and more was written
+                   bulk      |---x---|---y---|       not read
+
+A backup records this state of the write CF only if the backup chain shows exactly the versions that
+these files show at the end timestamp T, and the bulk has no visible record after T. The next backup
+checks three conditions:
+
+1. The bulk consists of the same files. An identity covers the file's number, size and sequence
+   number, and its last bytes, where RocksDB records its session and the creation time. A number
+   that is reused by another store, or by a copy of this one, therefore does not match.
+2. The overlay's records up to the recorded sequence number have the recorded digest. It covers
+   RocksDB deletes and sequence numbers too, so it also fixes which record hides which.
+3. All other records of the overlay are RocksDB puts with a commit timestamp after T.
+
+By 1 and 2, every record of the last backup's snapshot still exists. By 3, nothing else was added
+that a reader at T could see, or that hides a record. The store at T thus still equals the chain,
+and the changes are the versions after T. All of those are in the overlay, and none is hidden by the
+bulk, because their sequence numbers are checked to be higher.
+
+The argument uses only the two snapshots, and not what happened between them:
+
+    event                                              what fails
+    GC, DeleteFilesInRange, a rebuilt or other store   1 or 2
+    an older copy of the store                         1 or 2, unless it has the same records
+    deletes of single records (GC, DROP, a removed     3
+      replica), a GC fence, a commit that arrives late
+    an import or a Raft snapshot with old timestamps   2 or 3
+    DeleteRange                                        the file cannot be read directly
+    replay of the WAL and the Raft log                 nothing: its files are part of the snapshot
+
+If the overlay consists of the same files too, and had no version after T, nothing is read at all.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError, StorageError
+from bkctl.mvcc.entries.key_digest import KeySum, add_digests
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.version_batch import decode_timestamps
+from bkctl.mvcc.scan.visible_versions import Picker
+from bkctl.process import heartbeat
+from bkctl.sst.read.batch_decoder import Columns, TooManyError
+from bkctl.sst.read.reader import SstReader
+from bkctl.store.db.database import Database
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.scan.decoded_blocks import KIND_BITS, UnreadableError, records
+
+MAX_HELD_BYTES = 8 << 20
+"""The most bytes of changed records that are held back until they are known to be all changes."""
+_FAMILY = "write"
+# A range with fewer stored bytes is as quick to read as to describe.
+_WORTH_IT = 128 << 10
+# The overlay is at most this share of the stored bytes when it is chosen. Later, it is read as long
+# as it is small, or no larger than the bulk.
+_OVERLAY_SHARE = 1 / 8
+_SMALL = 1 << 20
+_READ_BYTES = 1 << 20
+_KIND_MASK, _VALUE = np.uint64((1 << KIND_BITS) - 1), 1
+_ID_SIZE = 12
+# A scan of all records follows, and reports the error or reads the files through RocksDB.
+_NOT_PROVABLE = (UnreadableError, TooManyError, CorruptionError, StorageError, OSError)
+
+Batch = tuple[ByteStrings, ByteStrings]
+
+
+class FileState(Struct, frozen=True, array_like=True):
+    """The state of a key range's write CF files, as a backup records it.
+
+    - `level`, `number`: the bulk is the files at this level or deeper, up to this file number.
+    - `bulk`: a hash of the identities of those files.
+    - `overlay`: the same for all other files; empty if they have a record after the backup's end.
+    - `records`: a digest of the overlay's records.
+    - `sequence`: the highest sequence number of those records.
+    """
+
+    level: int
+    number: int
+    bulk: bytes
+    overlay: bytes = b""
+    records: bytes = b""
+    sequence: int = 0
+
+    def has_in_bulk(self, file: LiveFile) -> bool:
+        """Return whether a file that overlaps the key range belongs to the bulk."""
+        return file.level >= self.level and file.number <= self.number
+
+
+class Additions(Struct, frozen=True):
+    """All changes in a key range since the last backup, and the state to record for the next one.
+
+    `changes` are the keys and write records, or None if there are none. `newest_ts` is the highest
+    commit timestamp that was read.
+    """
+
+    changes: Batch | None
+    state: FileState
+    newest_ts: int = 0
+
+
+class RangeFileReader:
+    """Records and checks the write CF files of the data key range `[lower, upper)`."""
+
+    def __init__(
+        self, database: Database, lower: bytes, upper: bytes, end_ts: int, secret: bytes
+    ) -> None:
+        """Prepare for a backup that ends at `end_ts`; `secret` is the key for the digests."""
+        self._database, self._lower, self._upper = database, lower, upper
+        self._end_ts, self._secret = end_ts, secret
+
+    def record(self, newest_ts: int) -> FileState | None:
+        """Return the state of the files, or None if a later backup could not use it.
+
+        `newest_ts` is at least the highest commit timestamp that a scan of the range has found.
+        """
+        try:
+            sizes = self._stored_sizes()
+            if not sizes or sum(sizes.values()) < _WORTH_IT:
+                return None
+            bulk = _choose_bulk(sizes)
+            state = FileState(bulk[-1].level, max(file.number for file in bulk), b"")
+            bulk, overlay = _divide(sizes, state)
+            if newest_ts > self._end_ts and not all(map(self._ends_in_time, bulk)):
+                return None
+            found = _Overlay(self._secret, 0, self._end_ts, self._end_ts)
+            for columns in self._read(overlay):
+                found.add(columns)
+            return self._with_overlay(replace(state, bulk=self._identify(bulk)), overlay, found)
+        except _NOT_PROVABLE:
+            return None
+
+    def find_additions(self, earlier: FileState, since: int) -> Additions | None:
+        """Return the changes since the backup that ended at `since` and recorded `earlier`.
+
+        Return None unless the conditions in the module docstring hold.
+        """
+        try:
+            sizes = self._stored_sizes()
+            bulk, overlay = _divide(sizes, earlier)
+            if self._identify(bulk) != earlier.bulk:
+                return None
+            if self._identify(overlay) == earlier.overlay:
+                return Additions(None, earlier)
+            if sum(sizes[file] for file in overlay) > max(_SMALL, sum(sizes.values()) // 2):
+                return None
+            found = _Overlay(self._secret, earlier.sequence, since, self._end_ts)
+            above = max(file.largest_sequence for file in bulk)
+            for columns in self._read(overlay):
+                found.add(columns)
+                if not found.keep_changes(columns, above):
+                    return None
+            if found.earlier.digest() != earlier.records:
+                return None
+            picker, changes = Picker(since, self._end_ts), None
+            if (batch := found.changes()) is not None and (shown := picker.pick(*batch)):
+                changes = shown.keys, shown.values
+            if picker.has_fenced:
+                return None  # a GC fence removes a key without a delete
+            return Additions(changes, self._with_overlay(earlier, overlay, found), found.newest_ts)
+        except _NOT_PROVABLE:
+            return None
+
+    def _with_overlay(
+        self, state: FileState, overlay: Iterable[LiveFile], found: _Overlay
+    ) -> FileState:
+        return replace(
+            state,
+            overlay=self._identify(overlay) if found.newest_ts <= self._end_ts else b"",
+            records=add_digests((found.earlier.digest(), found.later.digest())),
+            sequence=found.last_sequence,
+        )
+
+    def _stored_sizes(self) -> dict[LiveFile, int]:
+        """Return each file that overlaps the range, with the size of its blocks in the range."""
+        if self._database.hidden is not None:
+            raise UnreadableError("the backup omits some of the keys in the SST files")
+        tables, sizes = self._database.tables(_FAMILY), {}
+        for run in tables.runs(_FAMILY, self._lower, self._upper):
+            for file in run.files:
+                table = tables.open(file)
+                first, stop = table.blocks(self._lower, self._upper)
+                sizes[file] = table.stored_bytes(first, stop) if first < stop else 0
+        return sizes
+
+    def _identify(self, files: Iterable[LiveFile]) -> bytes:
+        tables = self._database.tables(_FAMILY)
+        identities = sorted(tables.open(file).identity for file in files)
+        return blake2b(b"".join(identities), digest_size=_ID_SIZE).digest()
+
+    def _ends_in_time(self, file: LiveFile) -> bool:
+        """Return whether TiKV's table properties show that a file has no version after the end."""
+        with self._database.tables(_FAMILY).view().open(file.name) as reader:
+            properties = SstReader(reader, file.name, ingested=True).properties
+        max_ts = properties.user_u64("tikv.max_ts")
+        if max_ts is None or properties.user_u64("tikv.num_errors"):
+            return False
+        return 0 < max_ts <= self._end_ts
+
+    def _read(self, files: Iterable[LiveFile]) -> Iterator[Columns]:
+        """Yield all records of the files in the range, including hidden ones and deletes."""
+        tables = self._database.tables(_FAMILY)
+        for file in files:
+            first, stop = tables.open(file).blocks(self._lower, self._upper)
+            while first < stop:
+                heartbeat.beat()
+                blocks = tables.open(file).read(first, stop, _READ_BYTES)
+                first += len(blocks)
+                columns = records([blocks])
+                start = bisect_left(columns.keys, self._lower)
+                if start < (end := bisect_left(columns.keys, self._upper, start)):
+                    yield columns.slice(start, end)
+            tables.open(file).forget()
+
+
+def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
+    """Return the files that hold most of the data and are least likely to be rewritten soon."""
+    files = sorted(sizes, key=lambda file: (-file.level, file.number))
+    room = sum(sizes.values()) * _OVERLAY_SHARE
+    while len(files) > 1 and not 0 < files[-1].level == files[0].level:
+        room -= sizes[files[-1]]
+        if room < 0:
+            break
+        files.pop()
+    return files
+
+
+def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFile]]:
+    """Return the bulk and the overlay among `files`."""
+    bulk: list[LiveFile] = []
+    overlay: list[LiveFile] = []
+    for file in files:
+        (bulk if state.has_in_bulk(file) else overlay).append(file)
+    return bulk, overlay
+
+
+class _Overlay:
+    """Collects the digests and the changes of an overlay's records, which arrive in any order.
+
+    `earlier` is the digest of the records up to the last backup's sequence number, and `later` that
+    of the others.
+    """
+
+    def __init__(self, secret: bytes, sequence: int, since: int, end_ts: int) -> None:
+        self._sequence = np.uint64(sequence)
+        self._since, self._end_ts = np.uint64(since), np.uint64(end_ts)
+        self.earlier, self.later = KeySum(secret), KeySum(secret)
+        self.newest_ts = self.last_sequence = self._held_bytes = 0
+        self._held: list[tuple[bytes, int, bytes]] = []
+
+    def add(self, columns: Columns) -> None:
+        """Add records to the digests; raise CorruptionError for a key without a timestamp."""
+        if int(columns.keys.lengths.min()) < TS_SIZE:
+            raise CorruptionError("a key in the write column family has no timestamp")
+        sequences = columns.trailers >> np.uint64(KIND_BITS)
+        # A copy of the store can reuse a sequence number, so the record's size counts too.
+        numbers = self.later.numbers(columns.keys) ^ columns.trailers
+        numbers += columns.values.lengths.astype(np.uint64) << np.uint64(48)
+        is_earlier = sequences <= self._sequence
+        self.earlier.add_numbers(numbers[is_earlier])
+        self.later.add_numbers(numbers[~is_earlier])
+        self.last_sequence = max(self.last_sequence, int(sequences.max()))
+        self.newest_ts = max(self.newest_ts, int(decode_timestamps(columns.keys).max()))
+
+    def keep_changes(self, columns: Columns, above: int) -> bool:
+        """Hold the versions in the backup's time range; return False if they may not be all.
+
+        `above` is the highest sequence number in the bulk.
+        """
+        sequences = columns.trailers >> np.uint64(KIND_BITS)
+        timestamps = decode_timestamps(columns.keys)
+        is_new = timestamps > self._since
+        is_plain = (columns.trailers & _KIND_MASK == _VALUE) & (sequences > np.uint64(above))
+        if not np.where(is_new, is_plain, sequences <= self._sequence).all():
+            return False
+        rows = np.flatnonzero(is_new & (timestamps <= self._end_ts))
+        keys, values = columns.keys.take(rows), columns.values.take(rows)
+        self._held_bytes += int(keys.lengths.sum() + values.lengths.sum())
+        self._held += zip(keys.tolist(), sequences[rows].tolist(), values.tolist(), strict=True)
+        return self._held_bytes <= MAX_HELD_BYTES
+
+    def changes(self) -> Batch | None:
+        """Return the held versions in key order, each with its last written record."""
+        self._held.sort()
+        newest = {key: value for key, _, value in self._held}
+        if not newest:
+            return None
+        return ByteStrings.of(list(newest)), ByteStrings.of(list(newest.values()))

@@ -1,0 +1,74 @@
+"""Encodes what a backup records about a key range, so that the next one can find its changes.
+
+A range is divided into segments, and each is checked separately (`bkctl.mvcc.scan.changed_scan`).
+
+    | digest of all visible keys (16) | checksum (8) | MessagePack: store ID, segments |
+
+The first field is all ones if a segment's digest is unknown, which matches no set of keys. It is
+the only field that every release understands, and a range without more to record has no other. The
+checksum covers the range's bounds and the last field. If it does not match, as for the file hash
+that earlier releases put there, the range is one segment with the digest in the first field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from hashlib import blake2b
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.mvcc.entries.key_digest import SIZE, add_digests
+from bkctl.mvcc.scan.changed_files import FileState
+
+_UNKNOWN = b"\xff" * SIZE
+_CHECKSUM_SIZE = 8
+
+
+class Segment(Struct, frozen=True, array_like=True):
+    """A part of a key range, from the data key `start` up to the next segment.
+
+    - `digest`: the digest of the versions that the backup chain shows there; empty if unknown.
+    - `files`: the state of the store's files, or None if it is unknown.
+    """
+
+    start: bytes
+    digest: bytes = b""
+    files: FileState | None = None
+
+
+class Segments(Struct, frozen=True, array_like=True):
+    """The segments of a key range, and the ID of the store that they were read from, or 0."""
+
+    store_id: int
+    segments: tuple[Segment, ...]
+
+
+def encode_segments(found: Segments, upper: bytes) -> bytes:
+    """Return the stored form of the segments of a range that ends at the data key `upper`."""
+    segments = found.segments
+    digests = [each.digest for each in segments]
+    total = add_digests(digests) if all(digests) else _UNKNOWN
+    if len(segments) == 1 and segments[0].files is None:
+        return total
+    encoded = msgspec.msgpack.encode(found)
+    return total + _checksum(segments[0].start, upper, encoded) + encoded
+
+
+def decode_segments(content: bytes, lower: bytes, upper: bytes) -> Segments:
+    """Return the segments of the data key range `[lower, upper)`; `content` may be empty."""
+    total, encoded = content[:SIZE], content[SIZE + _CHECKSUM_SIZE :]
+    if content[SIZE : SIZE + _CHECKSUM_SIZE] == _checksum(lower, upper, encoded):
+        return msgspec.msgpack.decode(encoded, type=Segments)
+    return Segments(0, (Segment(lower, b"" if total == _UNKNOWN else total),))
+
+
+def with_ends(segments: Sequence[Segment], upper: bytes) -> Iterator[tuple[Segment, bytes]]:
+    """Yield each segment of a range that ends at `upper`, with the key at which it ends."""
+    return zip(segments, [*(each.start for each in segments[1:]), upper], strict=True)
+
+
+def _checksum(lower: bytes, upper: bytes, encoded: bytes) -> bytes:
+    # A change of the format needs a new `person`, so that each release ignores the other's data.
+    data = msgspec.msgpack.encode((lower, upper, encoded))
+    return blake2b(data, digest_size=_CHECKSUM_SIZE, person=b"bkctl segments 1").digest()

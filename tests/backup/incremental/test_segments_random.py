@@ -1,0 +1,226 @@
+"""Test incremental backups of random histories against RocksDB's own view of the store."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections import Counter
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from bkctl.backup import pipeline
+from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
+from bkctl.mvcc.entries import key_digest
+from bkctl.mvcc.entries.key_digest import SegmentSums
+from bkctl.mvcc.scan import changed_scan
+from bkctl.mvcc.scan.changed_files import RangeFileReader
+from bkctl.regions.region_map import RegionMap
+from bkctl.repository.backupmeta.key_set import NO_KEYS
+from examples.tikv_store import TikvStore
+from tests.regions.maps import txn_region
+from tests.support.backup_schedule import LONG, Nights, at, store_shows
+from tests.support.handmade_backups import write_record
+from tests.support.inline_execution import inline
+from tests.support.soak import rounds
+
+KEYS = [b"k%02d" % number for number in range(40)]
+
+
+@pytest.fixture
+def ways(monkeypatch):
+    """Compare every range in segments of a few keys, and count how the segments are read."""
+    counts: Counter[str] = Counter()
+    add, find = SegmentSums.add_selected, RangeFileReader.find_additions
+    read = changed_scan._NewerRecords.read
+
+    def add_each(self, keys, numbers, selected=None):
+        for start in range(0, len(keys), 4):
+            rows = slice(start, min(start + 4, len(keys)))
+            own = None if selected is None else selected[rows]
+            add(self, keys.slice(rows.start, rows.stop), numbers[rows], own)
+
+    def find_additions(*given):
+        found = find(*given)
+        counts["other files" if found is None else "added" if found.changes else "same"] += 1
+        return found
+
+    def read_newer(*given):
+        found = read(*given)
+        counts["other digest" if found is None else "digest"] += 1
+        return found
+
+    monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 8)
+    monkeypatch.setattr(SegmentSums, "add_selected", add_each)
+    monkeypatch.setattr(RangeFileReader, "find_additions", find_additions)
+    monkeypatch.setattr(changed_scan._NewerRecords, "read", read_newer)
+    monkeypatch.setattr(
+        pipeline, "find_timestamp_eligible_keys", lambda *_: TimestampEligibility(NO_KEYS, "asked")
+    )
+    with inline():
+        yield counts
+
+
+def fill(nights: Nights) -> None:
+    """Write most keys to the last level, with values that make it much larger than an overlay."""
+    rng = random.Random(0)
+    for key in KEYS:
+        if rng.random() < 0.8:
+            nights.put(key, 1, rng.randbytes(250))
+    nights.compact(b"a", b"z")
+
+
+class History:
+    """Random events in a store, whose last backup ended at the minute `since`."""
+
+    def __init__(self, folder: Path, seed: int) -> None:
+        self.nights, self.rng = Nights(folder, resolve_locks=True), random.Random(seed)
+        self.since, self.cuts = 10, [b"k20"]
+        self.written: list[tuple[bytes, float]] = [(key, 1) for key in KEYS]
+        fill(self.nights)
+
+    def back_up(self) -> None:
+        bounds = pairwise([b"", *self.cuts, b""])
+        regions = RegionMap.build([txn_region(n + 1, *each) for n, each in enumerate(bounds)])
+        nights, end = self.nights, self.since + 10
+        nights.back_up(f"night{end}", end, load_regions=lambda source: (regions, []))
+        assert nights.shown(f"night{end}") == store_shows(nights.store.path, at(end))
+        self.since = end
+
+    def live_a_day(self) -> None:
+        rare = [self.late, self.collect, self.remove, self.ingest, self.drop, self.compact]
+        rare += [self.copy, self.copy, self.revert, self.split, self.roll_back, self.early]
+        usual = [self.put, self.put, self.delete, self.early, self.flush, self.nights.restart]
+        for _ in range(self.rng.randrange(8)):
+            self.rng.choice(rare if self.rng.random() < 0.35 else usual)()
+
+    def _version(self, first: int, last: int) -> tuple[bytes, float]:
+        """Return a key and an unused commit time, some minutes after the last backup."""
+        minute = self.since + self.rng.randrange(first, last) + len(self.written) / 1000
+        self.written.append((self.rng.choice(KEYS), minute))
+        return self.written[-1]
+
+    def _value(self) -> bytes:
+        return self.rng.choice([b"", LONG]) + b"%d" % len(self.written)
+
+    def _span(self) -> list[bytes]:
+        return sorted(self.rng.sample(KEYS, 2))
+
+    def put(self) -> None:
+        self.nights.put(*self._version(0, 10), self._value())
+
+    def delete(self) -> None:
+        self.nights.delete(*self._version(0, 10))
+
+    def early(self) -> None:
+        """Commit after the end of the next backup, before that backup reads the store."""
+        self.rng.choice([self.nights.put, self.nights.delete])(*self._version(10, 25))
+
+    def late(self) -> None:
+        self.rng.choice([self.nights.put, self.nights.delete])(*self._version(-9, 0))
+
+    def roll_back(self) -> None:
+        key, minute = self._version(-2, 10)
+        self.nights.store.must_rollback(key, at(minute))
+
+    def collect(self) -> None:
+        for key, _ in self.written[-4:]:
+            self.nights.store.collect_garbage(key, at(self.since + 10))
+        self.rng.choice([self.compact, self.flush])()
+
+    def remove(self) -> None:
+        self.nights.remove(*self.rng.choice(self.written[-50:]))
+
+    def ingest(self) -> None:
+        key, minute = self._version(-9, 10)
+        self.nights.ingest(minute, b"imported", [key])
+
+    def drop(self) -> None:
+        self.nights.drop(*self._span())
+        self.rng.choice([self.compact, self.flush])()
+
+    def flush(self) -> None:
+        self.nights.store.flush()
+
+    def compact(self) -> None:
+        self.nights.compact(*self._span())
+
+    def split(self) -> None:
+        self.cuts = sorted(self.rng.sample(KEYS, self.rng.randrange(3)))
+
+    def copy(self) -> None:
+        self._replace(self.nights.folder / "copy", self.nights.store.path)
+
+    def revert(self) -> None:
+        """Continue with an older copy, which reuses file numbers and sequence numbers."""
+        if (copy := self.nights.folder / "copy").exists():
+            self._replace(self.nights.store.path, copy)
+
+    def _replace(self, target: Path, source: Path) -> None:
+        self.nights.store.close()
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(source, target)
+        self.nights.store = TikvStore(self.nights.store.path)
+
+
+def test_chain_equals_the_store_after_any_history(tmp_path, ways):
+    for seed in range(rounds(3, soak=300)):
+        history = History(tmp_path / str(seed), seed)
+        for _ in range(7):
+            history.live_a_day()
+            history.back_up()
+        history.nights.store.close()
+        shutil.rmtree(history.nights.folder)
+    assert ways.keys() == {"same", "added", "other files", "digest", "other digest"}
+
+
+@pytest.fixture
+def nights(tmp_path, ways):
+    """A full backup of large files, and of one put that is only in the WAL."""
+    made = Nights(tmp_path, resolve_locks=True)
+    fill(made)
+    made.put(b"k05", 9, b"recent")
+    made.store.flush()
+    made.back_up("one", 10)
+    yield made
+    made.store.close()
+
+
+def test_additions_are_found_in_the_small_files_for_several_nights(nights, ways):
+    for end in (20, 30):
+        nights.put(b"k06", end - 5, LONG + b"%d" % end)
+        nights.delete(b"k%d" % (end - 10), end - 5)
+        nights.restart()
+        assert nights.back_up(f"night{end}", end).total_kvs == 2
+        assert nights.shown() == nights.there
+    assert ways.keys() == {"same", "added"}
+
+
+def test_key_with_a_gc_fence_on_a_new_version_is_deleted(nights):
+    fenced = write_record(b"P", at(12) - 1, b"v") + b"RF" + at(14).to_bytes(8, "big")
+    nights.store.write_record(b"k05", at(12), fenced)
+    nights.back_up("two", 20)
+    assert nights.there.keys() - nights.shown().keys() == {b"k05"}
+
+
+def test_commit_that_is_stored_as_a_lock_is_found_beside_unchanged_files(nights):
+    store, start_ts = nights.store, at(15) - 1
+    store.must_prewrite_put(b"k01", b"primary", b"k01", start_ts)
+    store.must_prewrite_put(b"k38", b"secondary", b"k01", start_ts)
+    store.must_commit(b"k01", start_ts, at(15))
+    nights.back_up("two", 20)
+    assert nights.shown() == nights.there | {b"k38": b"secondary"}
+    # The files were not recorded, because they do not show what the chain shows.
+    del store._families["lock"][next(iter(store._families["lock"].keys()))]
+    nights.back_up("three", 30)
+    assert nights.shown() == nights.there
+
+
+def test_more_changes_than_can_be_held_are_compared_with_the_chain(nights, ways, monkeypatch):
+    for module in ("changed_files", "changed_scan"):
+        monkeypatch.setattr(f"bkctl.mvcc.scan.{module}.MAX_HELD_BYTES", 10)
+    nights.put(b"k06", 15)
+    nights.back_up("two", 20)
+    assert ways["other files"] == ways["other digest"] == 1
+    assert nights.shown() == nights.there

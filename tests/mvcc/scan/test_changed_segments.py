@@ -1,0 +1,61 @@
+"""Test how a key range is cut into segments, and how they are stored."""
+
+import random
+
+import pytest
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.mvcc.entries import key_digest
+from bkctl.mvcc.entries.key_digest import KeySum, SegmentSums
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.scan.changed_files import FileState
+from bkctl.mvcc.scan.changed_segments import (
+    Segment,
+    Segments,
+    decode_segments,
+    encode_segments,
+    with_ends,
+)
+
+
+def digest(keys):
+    total = KeySum()
+    total.add(ByteStrings.of(keys))
+    return total.digest()
+
+
+@pytest.mark.parametrize("most", [1, 2, 3, 7, 100])
+def test_each_segment_has_the_digest_of_its_keys(most, monkeypatch):
+    monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 10)
+    rng = random.Random(most)
+    keys = [versioned_key(b"%03d" % number, rng.randrange(99)) for number in range(300)]
+    sums, start = SegmentSums(b"", b"z", most), 0
+    while batch := keys[start : start + rng.randint(1, 15)]:
+        sums.add(ByteStrings.of(batch))
+        start += len(batch)
+    segments = [Segment(*each) for each in sums.segments()]
+    assert min(most, 20) / 2 <= len(segments) <= most
+    for segment, end in with_ends(segments, b"{"):
+        assert segment.digest == digest([key for key in keys if segment.start <= key < end])
+
+
+def test_segments_apply_only_to_the_range_that_they_were_recorded_for():
+    files = FileState(6, 12, b"bulk", b"", b"records", 1 << 55)
+    found = Segments(4, (Segment(b"za", digest([b"a"]), files), Segment(b"zm", digest([b"m"]))))
+    content = encode_segments(found, b"zx")
+    assert decode_segments(content, b"za", b"zx") == found
+    as_one = Segments(0, (Segment(b"za", digest([b"a", b"m"])),))
+    assert decode_segments(content, b"za", b"zn") == as_one
+    assert decode_segments(content[:-1] + b"?", b"za", b"zx") == as_one
+
+
+def test_unknown_digest_is_not_mistaken_for_one():
+    found = Segments(0, (Segment(b"za"), Segment(b"zm", digest([b"m"]))))
+    content = encode_segments(found, b"zx")
+    assert decode_segments(content[:16], b"za", b"zx").segments == (Segment(b"za"),)
+
+
+@pytest.mark.parametrize("file_hash", [b"", b"a file hash (16)"])
+def test_digest_of_an_earlier_release_is_one_segment(file_hash):
+    found = decode_segments(digest([b"a"]) + file_hash, b"za", b"zx")
+    assert found.segments == (Segment(b"za", digest([b"a"])),)
