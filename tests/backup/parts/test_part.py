@@ -106,7 +106,8 @@ def test_incremental_backup_continues_from_a_sealed_one(dead3: list[Path], tmp_p
     storage = tmp_path / "repository"
     first = Fleet(dead3, storage, name="a", incremental=True, end_ts=full["end_ts"])
     first.parts(0, 1, 2, 0)
-    assert first.seal().document["start_ts"] == 0
+    sealed = first.seal().document
+    assert (sealed["start_ts"], bool(sealed["contents"])) == (0, True)
     second = Fleet(dead3, storage, name="b", incremental=True, end_ts=last["end_ts"])
     second.parts(0, 1, 2, 0)
     done = second.seal()
