@@ -11,7 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rocksdict import (
+    BlockBasedOptions,
+    Cache,
+    ChecksumType,
     ColumnFamily,
+    DBCompressionType,
     DBRecoveryMode,
     IngestExternalFileOptions,
     Options,
@@ -34,6 +38,7 @@ from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20
+_BLOCK_CACHE, _BLOCK_SIZE, _FORMAT_VERSION = 8 << 20, 32 << 10, 5
 _BATCH_BYTES = 1 << 20
 _BATCH_RECORDS = 4096
 
@@ -192,6 +197,15 @@ def _options(*, is_direct: bool = False) -> Options:
     options = rocksdb_options(is_direct=is_direct)
     options.set_disable_auto_compactions(True)
     options.set_write_buffer_size(_WRITE_BUFFER)
+    # Write the files in the form that bkctl's own reader is fastest with.
+    table = BlockBasedOptions()
+    table.set_block_cache(Cache(_BLOCK_CACHE))
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_block_size(_BLOCK_SIZE)
+    table.set_checksum_type(ChecksumType.crc32c())
+    table.set_format_version(_FORMAT_VERSION)
+    options.set_block_based_table_factory(table)
+    options.set_compression_type(DBCompressionType.lz4())
     # The WAL files were already validated and truncated at their logical end.
     options.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
     return options

@@ -41,9 +41,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from typing import Annotated
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
@@ -53,14 +54,15 @@ from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.process import heartbeat
-from bkctl.sst.read.batch_decoder import Columns, TooManyError
+from bkctl.sst.read.batch_decoder import Columns
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.db.database import Database
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.decoded_blocks import KIND_BITS, UnreadableError, records
 
-MAX_HELD_BYTES = 8 << 20
-"""The most bytes of changed records that are held back until they are known to be all changes."""
+MAX_HELD_BYTES = 24 << 20
+"""The most memory for changed records that are held until they are known to be all changes."""
+_RECORD_OVERHEAD = 200
 _FAMILY = "write"
 # A range with fewer stored bytes is as quick to read as to describe.
 _WORTH_IT = 128 << 10
@@ -72,9 +74,14 @@ _READ_BYTES = 1 << 20
 _KIND_MASK, _VALUE = np.uint64((1 << KIND_BITS) - 1), 1
 _ID_SIZE = 12
 # A scan of all records follows, and reports the error or reads the files through RocksDB.
-_NOT_PROVABLE = (UnreadableError, TooManyError, CorruptionError, StorageError, OSError)
+_NOT_PROVABLE = (UnreadableError, CorruptionError, StorageError, OSError)
 
 Batch = tuple[ByteStrings, ByteStrings]
+
+
+def held_size(keys: ByteStrings, values: ByteStrings) -> int:
+    """Estimate the memory that records take as Python objects."""
+    return int(keys.lengths.sum() + values.lengths.sum()) + _RECORD_OVERHEAD * len(keys)
 
 
 class FileState(Struct, frozen=True, array_like=True):
@@ -92,7 +99,7 @@ class FileState(Struct, frozen=True, array_like=True):
     bulk: bytes
     overlay: bytes = b""
     records: bytes = b""
-    sequence: int = 0
+    sequence: Annotated[int, Meta(ge=0)] = 0
 
     def has_in_bulk(self, file: LiveFile) -> bool:
         """Return whether a file that overlaps the key range belongs to the bulk."""
@@ -287,7 +294,7 @@ class _Overlay:
             return False
         rows = np.flatnonzero(is_new & (timestamps <= self._end_ts))
         keys, values = columns.keys.take(rows), columns.values.take(rows)
-        self._held_bytes += int(keys.lengths.sum() + values.lengths.sum())
+        self._held_bytes += held_size(keys, values)
         self._held += zip(keys.tolist(), sequences[rows].tolist(), values.tolist(), strict=True)
         return self._held_bytes <= MAX_HELD_BYTES
 

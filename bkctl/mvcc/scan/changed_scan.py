@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum, SegmentSums
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.mvcc.scan.changed_files import MAX_HELD_BYTES, Batch, RangeFileReader
+from bkctl.mvcc.scan.changed_files import MAX_HELD_BYTES, Batch, RangeFileReader, held_size
 from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, RecordSource
 from bkctl.mvcc.scan.changed_segments import Segment, with_ends
 from bkctl.mvcc.scan.lock_resolution import Decider
@@ -223,11 +223,12 @@ class _NewerRecords:
         size = 0
         for read in reads:
             rows = self._newer(*read)
-            size += int(read[0].lengths[rows].sum() + read[1].lengths[rows].sum())
+            newer = read[0].take(rows), read[1].take(rows)
+            size += held_size(*newer)
             if size > MAX_HELD_BYTES:
                 return None
-            keys += read[0].take(rows).tolist()
-            values += read[1].take(rows).tolist()
+            keys += newer[0].tolist()
+            values += newer[1].tolist()
         # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
         # past state needs no fence check.
         if self._present.has_fenced or self._past_sum.digest() != chain_digest:

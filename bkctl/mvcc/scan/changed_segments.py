@@ -13,6 +13,7 @@ that earlier releases put there, the range is one segment with the digest in the
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 
 import msgspec
@@ -59,8 +60,23 @@ def decode_segments(content: bytes, lower: bytes, upper: bytes) -> Segments:
     """Return the segments of the data key range `[lower, upper)`; `content` may be empty."""
     total, encoded = content[:SIZE], content[SIZE + _CHECKSUM_SIZE :]
     if content[SIZE : SIZE + _CHECKSUM_SIZE] == _checksum(lower, upper, encoded):
-        return msgspec.msgpack.decode(encoded, type=Segments)
+        with suppress(msgspec.DecodeError):  # Without segments, the range is only slower to read.
+            found = msgspec.msgpack.decode(encoded, type=Segments)
+            if _is_valid(found.segments, lower, upper):
+                return found
     return Segments(0, (Segment(lower, b"" if total == _UNKNOWN else total),))
+
+
+def _is_valid(segments: Sequence[Segment], lower: bytes, upper: bytes) -> bool:
+    """Return whether the segments cover `[lower, upper)` exactly, and have well-formed digests."""
+    return (
+        bool(segments)
+        and segments[0].start == lower
+        and all(
+            each.start < end and len(each.digest) in (0, SIZE)
+            for each, end in with_ends(segments, upper)
+        )
+    )
 
 
 def with_ends(segments: Sequence[Segment], upper: bytes) -> Iterator[tuple[Segment, bytes]]:

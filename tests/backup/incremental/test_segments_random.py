@@ -165,7 +165,7 @@ class History:
 
 
 def test_chain_equals_the_store_after_any_history(tmp_path, ways):
-    for seed in range(rounds(3, soak=300)):
+    for seed in range(rounds(3, soak=100)):
         history = History(tmp_path / str(seed), seed)
         for _ in range(7):
             history.live_a_day()

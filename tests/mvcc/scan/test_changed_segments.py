@@ -49,6 +49,13 @@ def test_segments_apply_only_to_the_range_that_they_were_recorded_for():
     assert decode_segments(content[:-1] + b"?", b"za", b"zx") == as_one
 
 
+def test_segments_out_of_order_are_ignored():
+    found = Segments(0, (Segment(b"za"), Segment(b"zn"), Segment(b"zm")))
+    assert decode_segments(encode_segments(found, b"zx"), b"za", b"zx").segments == (
+        Segment(b"za"),
+    )
+
+
 def test_unknown_digest_is_not_mistaken_for_one():
     found = Segments(0, (Segment(b"za"), Segment(b"zm", digest([b"m"]))))
     content = encode_segments(found, b"zx")
