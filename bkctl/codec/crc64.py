@@ -32,7 +32,7 @@ _WORD = 8
 _LONG = 1 << 15
 _CACHED = 256 << 10
 # Strings up to this length are read in windows of one size, which is a multiple of the step.
-_SHORT, _WINDOW_STEP = 256, 32
+_SHORT, _WINDOW_STEP = 256, 16
 
 
 def crc64(data: bytes) -> int:

@@ -537,30 +537,32 @@ def put(data: U8, at: I64, strings: ByteStrings) -> None:
 
     The destination ranges must not overlap.
     """
+    copies: list[tuple[int, I64, I64]] = []
     for index, least, most in by_length(strings):
         some, places = strings.take(index), at[index]
         if most is None:
             _copy_individually(data, places, some)
         elif some.width is not None:
-            _copy_fixed_length(data, places, some.data, some.starts, some.width)
+            copies.append((some.width, places, some.starts))
         else:
-            # Copy a fixed-length prefix and then a fixed-length suffix of each string; they
-            # overlap.
-            _copy_fixed_length(data, places, some.data, some.starts, least)
+            # Copy a fixed-length prefix and a fixed-length suffix of each string; they overlap.
             skipped = some.lengths - (most - least)
-            _copy_fixed_length(
-                data, places + skipped, some.data, some.starts + skipped, most - least
-            )
+            copies.append((least, places, some.starts))
+            copies.append((most - least, places + skipped, some.starts + skipped))
+    _copy_fixed_lengths(data, strings.data, copies)
 
 
-def _copy_fixed_length(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
-    """Copy `length` bytes from each offset `starts[i]` of `source` to offset `at[i]` of `data`.
+def _copy_fixed_lengths(data: U8, source: U8, copies: Sequence[tuple[int, I64, I64]]) -> None:
+    """Copy from `source` to `data`; each of `copies` is a length, its targets and its sources.
 
-    The copies are made in groups that are small enough to stay in the CPU cache.
+    All lists advance together, in steps that are small enough to stay in the CPU cache.
     """
-    places, strings, step = every(data, length), every(source, length), _CACHED // length + 1
-    for first in range(0, len(at), step):
-        places[at[first : first + step]] = strings[starts[first : first + step]]
+    steps = sum(length * len(at) for length, at, _ in copies) // _CACHED + 1
+    views = [(every(data, size), every(source, size), at, starts) for size, at, starts in copies]
+    for step in range(steps):
+        for places, strings, at, starts in views:
+            first, stop = len(at) * step // steps, len(at) * (step + 1) // steps
+            places[at[first:stop]] = strings[starts[first:stop]]
 
 
 def _copy_individually(data: U8, at: I64, strings: ByteStrings) -> None:
