@@ -124,16 +124,16 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     # NumPy gathers four single bytes faster than one unaligned integer.
     second, third, fourth = data[1:], data[2:], data[3:]
     position, no_high = starts, np.zeros(len(starts), np.uint8)
-    steps: list[tuple[I64, U8, U8, U8]] = []
+    steps: list[tuple[I64, U8, U8, U8, U8]] = []
     # All intervals are parsed in parallel. One that has no more entries stays at its end offset,
     # and the bytes read there are masked out afterwards. Usually all intervals have the same number
     # of entries, which is a power of two.
     for step in range(1, _MAX_RUN + 1):
-        unshared, low = second.take(position), third.take(position)
+        shared, unshared, low = data.take(position), second.take(position), third.take(position)
         is_long = low >= _MORE
         high = fourth.take(position) if np.count_nonzero(is_long) else None
-        steps.append((position, unshared, low, no_high if high is None else high))
-        if step == 1 and _need_more(data.take(position), *steps[0][1:]):
+        steps.append((position, shared, unshared, low, no_high if high is None else high))
+        if step == 1 and _need_more(*steps[0][1:]):
             return None
         if high is None:
             # The sum fits in a byte unless the header is longer, which is detected afterwards.
@@ -154,7 +154,7 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     else:
         return None
     positions, *heads = map(np.array, zip(*steps, strict=True))
-    return _decode_short_headers(positions, [data.take(positions), *heads], stops)
+    return _decode_short_headers(positions, heads, stops)
 
 
 def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
