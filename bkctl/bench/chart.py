@@ -62,11 +62,14 @@ def _title(findings: Findings) -> str:
 
 
 def _groups(findings: Findings) -> Iterator[tuple[str, list[_Bar]]]:
+    """Yield the name and bars of each store and codec. A single codec is not named."""
+    is_single = len({result.codec for result in findings.results} - {None}) == 1
     for store in findings.stores:
         full = [result for result in findings.of(store) if result.backup == FULL]
         for codec in dict.fromkeys(result.codec for result in full):
             group = [_bar(result) for result in full if result.codec == codec]
-            yield f"{store.name}, {'to ' + codec if codec else 'copied as files'}", group
+            output = f"to {codec}" if codec else "copied as files"
+            yield store.name if codec and is_single else f"{store.name}, {output}", group
 
 
 def _bar(result: Result) -> _Bar:

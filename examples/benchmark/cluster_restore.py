@@ -13,18 +13,17 @@ DIR is the directory of one full backup that bkctl took, such as backups/2026112
              was taken from. It changes nothing.
 
 CPU time and memory are those of bkctl or br alone, without the servers. `restore --tidb` ends with
-COUNT(*) and ADMIN CHECK TABLE, and br does not. These two statements are therefore timed again
-after each restore, and their time is subtracted for a separate row. The SQL user is root, without
-a password.
+ADMIN CHECK TABLE, and br does not, so its time is also shown and subtracted. The SQL user is root,
+without a password.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import statistics
 import sys
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -55,17 +54,15 @@ def restore_table(options: argparse.Namespace, folder: Path) -> Iterator[Sample]
         for number in range(options.runs):
             for name, run in tools if number % 2 == 0 else tools[::-1]:
                 measured = run()
-                started = time.perf_counter()
                 row_counts.add(sql.rows(f"SELECT COUNT(*) FROM {quoted(database, table)}")[0][0])
-                sql.rows(f"ADMIN CHECK TABLE {quoted(database, table)}")
-                check = time.perf_counter() - started
                 if len(row_counts) > 1:
                     raise BkctlError(f"the restored row counts differ: {sorted(row_counts)}")
                 sql.rows(f"DROP DATABASE {quoted(database)}")
                 yield name, measured.wall, measured
                 if name.startswith("bkctl"):
-                    yield "COUNT(*) and ADMIN CHECK TABLE", check, None
-                    yield f"{name}, without them", measured.wall - check, None
+                    check = json.loads(measured.stdout)["check_seconds"]
+                    yield "its ADMIN CHECK TABLE", check, None
+                    yield f"{name} without that check", measured.wall - check, None
 
 
 def restore_into_empty(options: argparse.Namespace, folder: Path) -> Iterator[Sample]:

@@ -76,7 +76,7 @@ class FakeCluster:
 
     def restore(self, tool: str) -> Measured:
         self.steps.append(tool)
-        return Measured(wall=9.0, cpu=2.0, peak=50 << 20, stdout="")
+        return Measured(wall=9.0, cpu=2.0, peak=50 << 20, stdout='{"check_seconds": 2.5}')
 
 
 @pytest.fixture
@@ -94,13 +94,16 @@ def restore_table(backup: Path) -> int:
     return cluster_restore.main(["table", "--backup", str(backup), *addresses, "--runs", "2"])
 
 
-def test_the_restores_alternate_and_each_is_checked_and_dropped(
+def test_the_restores_alternate_and_each_is_counted_and_dropped(
     cluster: FakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert restore_table(tmp_path) == 0
-    rounds = [[tool, "SELECT", "ADMIN", "DROP"] for tool in ("bkctl", "br", "br", "bkctl")]
+    rounds = [[tool, "SELECT", "DROP"] for tool in ("bkctl", "br", "br", "bkctl")]
     assert cluster.steps == ["SHOW", *(step for steps in rounds for step in steps)]
-    assert "| br restore table | 2 | 9.0 | 9.0-9.0 | 2.0 | 50 |" in capsys.readouterr().out
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        "| bkctl restore --tidb without that check | 2 | 6.5 | 6.5-6.5 |  |  |",
+        "| br restore table | 2 | 9.0 | 9.0-9.0 | 2.0 | 50 |",
+    ]
 
 
 def test_an_existing_database_is_never_dropped(cluster: FakeCluster, tmp_path: Path) -> None:
