@@ -101,5 +101,5 @@ class RichWatcher(SilentWatcher):
     def step(self, description: str) -> None:
         if self._task is not None:
             text = f"{self._store}: {description}"
-            self._progress.update(self._task, description=text, completed=self._done)
+            self._progress.update(self._task, description=text, completed=self._done, refresh=True)
             self._done += 1
