@@ -20,7 +20,7 @@ from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, Again, joined
 from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.split_ranges import Sizes, balance
+from bkctl.backup.dispatch.split_ranges import Sizes, balance, subdivided
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.model.key_coverage import limited_to
@@ -87,6 +87,7 @@ def run_plan(
     with staging_folder(job.storage, job.staging_name, request.source.work_dir) as staging:
         task = specify(_build_task(job, read, staging))
         left = subtract_spans(read.ranges, claimed.spans(scope.has_plain_keys))
+        read = _with_file_sections(read, job, context)
         ranges = _balance_ranges(left, read, job, context)
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
@@ -403,6 +404,19 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
         )
         next_key = piece_end
     return parts if parts and span_of(parts[-1])[1] == end else []
+
+
+def _with_file_sections(read: ReadPlan, job: Job, context: RunContext) -> ReadPlan:
+    """Return the plan with the large SST files of local stores divided, for size estimates."""
+    if job.base.contents or job.base.sums:
+        return read  # The ranges keep the bounds of the base backup's digests.
+    reads = list(read.reads)
+    for view, each in enumerate(reads):
+        if not each.view.place:
+            jobs = context.executor.jobs_in(view)
+            files = subdivided(each.files, each.view.db_dir, jobs, job.request.piece_size)
+            reads[view] = replace(each, files=files)
+    return replace(read, reads=tuple(reads))
 
 
 def _balance_ranges(

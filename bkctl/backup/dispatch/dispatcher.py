@@ -74,6 +74,9 @@ class FairShares:
         self._left: dict[int, deque[BackupRange]] = {}
         for brange in ranges:
             self._left.setdefault(brange.view, deque()).append(brange)
+        self._bytes_left = {
+            view: sum(map(size_of, left)) if size_of else 0 for view, left in self._left.items()
+        }
 
     def forward(self, limit: int) -> list[BackupRange]:
         """Return the next key ranges for a worker: up to `limit`, or more if they are small.
@@ -83,17 +86,26 @@ class FairShares:
         """
         for view, left in self._left.items():
             if left and self._executor.room_in(view):
-                fair = -(-len(left) // (self._executor.jobs_in(view) * _SHARES))
-                taken = [left.popleft() for _ in range(min(limit, fair))]
-                if self._size_of is not None:
-                    size = sum(map(self._size_of, taken))
-                    while len(taken) < min(fair, _MOST_SMALL):
-                        size += self._size_of(left[0])
-                        if size > _SMALL_BYTES:
-                            break
-                        taken.append(left.popleft())
-                return taken
+                return self._take(view, limit)
         return []
+
+    def _take(self, view: int, limit: int) -> list[BackupRange]:
+        """Remove at least one range of a store, and at most a fair share of its count and bytes."""
+        left, shares = self._left[view], self._executor.jobs_in(view) * _SHARES
+        fair = -(-len(left) // shares)
+        if self._size_of is None:
+            return [left.popleft() for _ in range(min(limit, fair))]
+        fair_bytes = self._bytes_left[view] // shares
+        taken = [left.popleft()]
+        size = self._size_of(taken[0])
+        while len(taken) < min(fair, max(limit, _MOST_SMALL)):
+            larger = size + self._size_of(left[0])
+            if larger > fair_bytes or (len(taken) >= limit and larger > _SMALL_BYTES):
+                break
+            size = larger
+            taken.append(left.popleft())
+        self._bytes_left[view] -= size
+        return taken
 
 
 class RunResult(Struct):

@@ -63,6 +63,7 @@ class _Opened:
         self._saver: Saver | None = None
         self._deciding: dict[int, Database] = {}
         self._base: BaseChain | None = None
+        self._routes: Routes | None = None
         self.storage_metrics = Metrics()
 
     def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
@@ -101,7 +102,9 @@ class _Opened:
 
         if task.routes is None:
             return LockDecider(open_stores)
-        routes = Routes.read(task.routes)
+        if self._routes is None:
+            self._routes = Routes.read(task.routes)
+        routes = self._routes
 
         def home(raw_key: bytes) -> Database | None:
             number = routes.view_of(raw_key)
@@ -138,7 +141,7 @@ class _Opened:
             self._base.close()
         if self._storage is not None:
             self._storage.close()
-        self._task = self._storage = self._saver = self._base = None
+        self._task = self._storage = self._saver = self._base = self._routes = None
 
 
 _opened = _Opened()
