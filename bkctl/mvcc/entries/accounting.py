@@ -27,6 +27,8 @@ _PADDING = np.zeros(_FULL + 1, np.uint64)
 _PADDING[_FULL - _WORD : _FULL] = [(1 << 64) - (1 << 8 * used) for used in range(_WORD)]
 # Keys are padded to the longest one; above this total, a batch is split by key length.
 _MAX_PADDED_BYTES = 8 << 20
+# The shortcut for values of one length needs a buffer of that length.
+_MAX_ALIKE_VALUE = 32 << 10
 
 
 def raw_key_lengths(encoded_keys: ByteStrings) -> I64:
@@ -100,7 +102,7 @@ class Accounting:
         if _not_memcomparable(one, one.rows()).any():
             return False
         size = int(raw_key_lengths(one)[0])
-        if values.width is None:
+        if values.width is None or values.width > _MAX_ALIKE_VALUE:
             self._add(_raw_words(rows), np.full(len(keys), size), values)
             return True
         key = _raw_words(folded(np.bitwise_xor, rows)[np.newaxis]).tobytes()[:size]
