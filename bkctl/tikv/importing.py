@@ -59,7 +59,8 @@ class SstPart(Struct, frozen=True):
             while chunk := file.read(min(_CHUNK, left)):
                 left -= len(chunk)
                 yield chunk
-        yield self.ending.content
+        if self.ending.content:
+            yield self.ending.content
 
 
 class Importer:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from operator import attrgetter, methodcaller
 from typing import Any
 
 from bkctl.codec.proto import kvrpcpb_pb2
@@ -17,9 +18,19 @@ _FIRST_LIMIT = 64
 _MOST = 4096
 
 Pairs = Iterator[tuple[bytes, bytes]]
+Pages = Iterator[tuple[list[bytes], list[bytes]]]
+"""The keys and the values of each non-empty response."""
+
+_KEY, _VALUE, _HAS_ERROR = attrgetter("key"), attrgetter("value"), methodcaller("HasField", "error")
 
 
-def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
+def pairs_of(pages: Pages) -> Pairs:
+    """Yield the key-value pairs of responses one by one."""
+    for keys, values in pages:
+        yield from zip(keys, values, strict=True)
+
+
+def pages_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pages:
     """Yield the key-value pairs in `[start, end)` that a running cluster has at timestamp `ts`.
 
     Keys are user keys, in ascending order. Raise ClusterError if a transaction lock blocks the
@@ -31,10 +42,10 @@ def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
         answer, region = stores.scan(lambda store: store.tikv.KvScan, request)
         return answer.pairs, region
 
-    return _pairs(stores, start, end, ask)
+    return _pages(stores, start, end, ask)
 
 
-def raw_pairs(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:
+def raw_pages(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pages:
     """Yield the RawKV key-value pairs in `[start, end)` of a running cluster, in key order.
 
     `family` is the column family, which must be empty in API V2. In a transactional API V1 cluster,
@@ -46,12 +57,12 @@ def raw_pairs(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pai
         answer, region = stores.scan(lambda store: store.tikv.RawScan, request)
         return answer.kvs, region
 
-    return _pairs(stores, start, end, ask)
+    return _pages(stores, start, end, ask)
 
 
-def _pairs(
+def _pages(
     stores: StoreClient, start: bytes, end: bytes, ask: Callable[[bytes, int], tuple[Any, Region]]
-) -> Pairs:
+) -> Pages:
     key, limit = start, _FIRST_LIMIT
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while True:
@@ -62,23 +73,25 @@ def _pairs(
                 raise
             limit = max(1, limit // 8)
             continue
-        problem = next((pair.error for pair in found if pair.HasField("error")), None)
-        if problem is not None:
+        pairs = list(found)
+        if (failed := next(filter(_HAS_ERROR, pairs), None)) is not None:
+            problem = failed.error
             what = _describe_key_error(problem)
             if not problem.HasField("locked"):
                 raise ClusterError(f"TiKV rejected a read: {what}")
             deadline.wait(RetryCause.BUSY, f"a read is blocked by a transaction: {what}")
             continue
-        pairs = [(pair.key, pair.value) for pair in found]
-        yield from pairs
+        keys, values = list(map(_KEY, pairs)), list(map(_VALUE, pairs))
+        if keys:
+            yield keys, values
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
         if len(pairs) < limit:
             key = stores.user_key(region.end_key)
             if not key or (end and key >= end):
                 return
             continue
-        key = pairs[-1][0] + b"\0"
-        size = sum(len(key) + len(value) for key, value in pairs) // len(pairs) + 1
+        key = keys[-1] + b"\0"
+        size = (sum(map(len, keys)) + sum(map(len, values))) // len(pairs) + 1
         limit = max(1, min(_MOST, limit * 4, _PIECE_BYTES // size))
 
 

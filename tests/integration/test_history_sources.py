@@ -10,7 +10,7 @@ from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.errors import GcPassedError
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import pairs_at
+from bkctl.tikv.reading import pages_at, pairs_of
 from bkctl.tikv.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import collect_garbage, compact
@@ -67,7 +67,7 @@ def test_sources_agree_with_tikv(release, tmp_path):
             assert read(HistorySources(db=db), start_ts, end_ts)[2] == found
         with PdClient(cluster.pd) as pd:
             old, new = (
-                dict(pairs_at(StoreClient(pd), ts, rows.prefix, rows.end))
+                dict(pairs_of(pages_at(StoreClient(pd), ts, rows.prefix, rows.end)))
                 for ts in (start_ts, end_ts)
             )
         assert len(found) > 3000

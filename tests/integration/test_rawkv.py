@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.raw_writes import RawChange, write_raw
-from bkctl.tikv.reading import raw_pairs
+from bkctl.tikv.reading import pairs_of, raw_pages
 from bkctl.tikv.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, br
@@ -36,7 +36,7 @@ def write(client, changes):
 
 
 def contents(client):
-    return dict(raw_pairs(client, "default", b"", b""))
+    return dict(pairs_of(raw_pages(client, "default", b"", b"")))
 
 
 def clear(client):

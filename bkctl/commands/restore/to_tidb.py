@@ -136,6 +136,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
             for finding in result.findings
         ],
         "seconds": result.seconds,
+        "check_seconds": result.check_seconds,
     }
 
 

@@ -29,7 +29,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import Pairs, raw_pairs
+from bkctl.tikv.reading import Pairs, pairs_of, raw_pages
 from bkctl.tikv.settled_tso import take_settled_tso
 from bkctl.tikv.tikv import StoreClient
 
@@ -88,7 +88,7 @@ class ClusterHistory:
 
     def _records(self, start: bytes, end: bytes) -> Records:
         upper = encode(end) if end else b""
-        writes = raw_pairs(self._raw, "write", encode(start), upper)
+        writes = pairs_of(raw_pages(self._raw, "write", encode(start), upper))
         return Records(_batches(writes), _LongValues(self._raw, upper).fetch)
 
 
@@ -120,7 +120,7 @@ class _LongValues:
         for found, value in islice(self._scan, _MOST_SKIPPED):
             if found == key:
                 return value
-        self._scan = raw_pairs(self._raw, "default", key, self._upper)
+        self._scan = pairs_of(raw_pages(self._raw, "default", key, self._upper))
         found, value = next(self._scan, (b"", b""))
         if found != key:
             raise CorruptionError(

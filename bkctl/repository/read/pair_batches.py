@@ -87,6 +87,16 @@ class PairBatch(Struct, frozen=True):
         """The total size of the keys and values in bytes."""
         return int(self.keys.lengths.sum() + self.values.lengths.sum())
 
+    def versions(self) -> list[Version]:
+        """Return a copy of each pair. An expired key is returned as deleted."""
+        columns = self.keys, self.values, self.is_deleted, self.commit_ts, self.expiry
+        return [
+            Version(key, None if is_deleted else value, commit_ts, expiry=expiry)
+            for key, value, is_deleted, commit_ts, expiry in zip(
+                *(each.tolist() for each in columns), strict=True
+            )
+        ]
+
     def slice(self, start: int, stop: int) -> PairBatch:
         """Return the pairs at positions `[start, stop)`."""
         keys, values = self.keys.slice(start, stop), self.values.slice(start, stop)
@@ -142,6 +152,13 @@ def in_batches(versions: Iterable[Version]) -> Iterator[PairBatch]:
         raise
     if group:
         yield PairBatch.of(group)
+
+
+def unexpired(batches: Iterable[PairBatch], now: float) -> Iterator[PairBatch]:
+    """Yield non-empty batches of the pairs that have not expired at the Unix time `now`."""
+    for batch in batches:
+        if len(rest := batch.without((batch.expiry > 0) & (batch.expiry <= now))):
+            yield rest
 
 
 def newest_pairs(layers: Sequence[Iterator[PairBatch]]) -> Iterator[PairBatch]:

@@ -9,13 +9,12 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.maintain.check.file import WRITE
-from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
-from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.sst.write.add_properties import is_extensible, tail_with_properties
+from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.tikv.importing import Importer, SstPart
 from bkctl.tikv.refusals import RegionRefusedError
@@ -36,11 +35,12 @@ class Loader(Struct, frozen=True):
     has_plain_keys: bool
     seconds: float
 
-    def load(self, path: Path, name: str, family: str) -> None:
+    def load(self, path: Path, name: str, family: str, *, has_properties: bool = False) -> None:
         """Ingest all records of an SST file; raise ClusterError if a Region keeps rejecting them.
 
         Records ingested before the error stay in the cluster. A file that spans several Regions is
-        split into temporary files in the same directory as `path`.
+        split into temporary files in the same directory as `path`. TiKV's table properties are
+        added to the upload, unless the file `has_properties`.
         """
         with FileReader(path) as reader:
             sst = SstReader(reader, name)
@@ -53,6 +53,9 @@ class Loader(Struct, frozen=True):
                 end = DATA_PREFIX + region.end_key if region.end_key else DATA_END
                 try:
                     if key == first_key and last < end and is_extensible(sst):
+                        if unsplit is None and has_properties:
+                            ends = self._region_key(key), self._region_key(last)
+                            unsplit = SstPart(path, FileTail(reader.size, b""), family, *ends)
                         unsplit = unsplit or self._part(path, sst, family)
                         self.importer.put(region, unsplit, deadline)
                         return
@@ -70,7 +73,7 @@ class Loader(Struct, frozen=True):
     def load_all(self, files: Iterable[RecordFile]) -> None:
         """Ingest local SST files into the cluster in order, and delete each one afterwards."""
         for file in files:
-            self.load(file.path, file.path.name, file.family)
+            self.load(file.path, file.path.name, file.family, has_properties=True)
             file.path.unlink()
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
@@ -79,17 +82,13 @@ class Loader(Struct, frozen=True):
         The upload is the file plus the RocksDB table properties that TiKV needs to estimate the
         Region's size.
         """
-        sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
-        has_versions = family == WRITE and not self.has_plain_keys
+        properties = TikvProperties(has_versions=family == WRITE and not self.has_plain_keys)
         first = last = b""
         for keys, values in record_columns(sst):
             first, last = first or keys[0], keys[len(keys) - 1]
-            sizes.add(keys, values)
-            if has_versions:
-                versions.add(keys, values)
-        properties = sizes.properties() | (versions.properties() if has_versions else {})
+            properties.add(keys, values)
         ends = self._region_key(first), self._region_key(last)
-        return SstPart(path, tail_with_properties(sst, properties), family, *ends)
+        return SstPart(path, tail_with_properties(sst, properties.finish()), family, *ends)
 
     def _region_key(self, data_key: bytes) -> bytes:
         """Return a data key without its `z` prefix and timestamp, as used in Region boundaries."""

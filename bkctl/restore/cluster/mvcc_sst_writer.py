@@ -13,19 +13,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.string_assembly import concatenated
+from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
 from bkctl.maintain.check.file import DEFAULT, WRITE
-from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
+from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.write.writer import Compression, SstWriter
 
 PIECE_BYTES = 64 << 20
 """The size of keys and values at which a batch of SST files is finished and a new one starts."""
 
 _SHORT_VALUE = 255
-_BUFFERED_BYTES = 512 << 10
 _COMPRESSION = Compression("lz4")
 
 Change = tuple[bytes, "bytes | None"]
@@ -35,17 +39,39 @@ Change = tuple[bytes, "bytes | None"]
 class RecordFile(Struct, frozen=True):
     """A temporary SST file with records of one column family, ready to be ingested into TiKV.
 
-    The code that ingests the file must delete it afterwards.
+    It has TiKV's table properties. The code that ingests the file must delete it afterwards.
     """
 
     path: Path
     family: str
 
 
+class TikvProperties:
+    """Collects the table properties that TiKV needs to estimate a Region's size and to run GC."""
+
+    def __init__(self, *, has_versions: bool) -> None:
+        """`has_versions` says whether the file has write records of transactional data."""
+        self._collectors: list[RangePropertiesCollector | MvccPropertiesCollector]
+        self._collectors = [RangePropertiesCollector()]
+        if has_versions:
+            self._collectors.append(MvccPropertiesCollector())
+
+    def add(self, keys: ByteStrings, values: ByteStrings) -> None:
+        """Count the file's next records; pass at least one."""
+        for each in self._collectors:
+            each.add(keys, values)
+
+    def finish(self) -> dict[str, bytes]:
+        """Return the properties by name."""
+        return {
+            name: value for each in self._collectors for name, value in each.properties().items()
+        }
+
+
 def write_records(
-    changes: Iterable[Change], ts: int, folder: Path, piece_bytes: int = PIECE_BYTES
+    batches: Iterable[PairBatch], ts: int, folder: Path, piece_bytes: int = PIECE_BYTES
 ) -> Iterator[tuple[RecordFile, ...]]:
-    """Write sorted changes as MVCC records committed at `ts`, and yield the SST files in batches.
+    """Write sorted pairs as MVCC records committed at `ts`, and yield the SST files in batches.
 
     In each batch the default CF file comes first. Ingest the files in that order, or a reader may
     find a write record without its value. Batches are written lazily into `folder`, which must not
@@ -54,12 +80,17 @@ def write_records(
     """
     piece, number = _Piece(folder, 0, ts), 0
     try:
-        for raw_key, value in changes:
-            piece.add(raw_key, value)
-            if piece.size >= piece_bytes:
-                yield piece.finish()
-                number += 1
-                piece = _Piece(folder, number, ts)
+        for batch in batches:
+            rest = batch
+            while len(rest):
+                sizes = np.cumsum(rest.keys.lengths + rest.values.lengths)
+                count = int(np.searchsorted(sizes, piece_bytes - piece.size)) + 1
+                piece.add(rest.slice(0, count))
+                rest = rest.slice(count, len(rest))
+                if piece.size >= piece_bytes:
+                    yield piece.finish()
+                    number += 1
+                    piece = _Piece(folder, number, ts)
         if piece.size:
             yield piece.finish()
     finally:
@@ -70,24 +101,18 @@ class _Piece:
     """One batch of SST files: a write CF file, and a default CF file if any value needs it."""
 
     def __init__(self, folder: Path, number: int, ts: int) -> None:
-        self._ts, start_ts = ts, encode_uvarint(ts)
-        self._put, self._delete = bytes([PUT]) + start_ts, bytes([DELETE]) + start_ts
+        self._ts = ts
         self._values = _FamilyWriter(folder / f"{number:06d}_default.sst", DEFAULT)
         self._writes = _FamilyWriter(folder / f"{number:06d}_write.sst", WRITE)
         self.size = 0
 
-    def add(self, raw_key: bytes, value: bytes | None) -> None:
-        key = versioned_key(raw_key, self._ts)
-        record = self._delete
-        if value is not None:
-            record = self._put
-            if len(value) <= _SHORT_VALUE:
-                record += b"v" + bytes([len(value)]) + value
-            else:
-                self._values.add(key, value)
-                self.size += len(key) + len(value)
-        self._writes.add(key, record)
-        self.size += len(key) + len(record)
+    def add(self, batch: PairBatch) -> None:
+        keys = encode_data_keys(batch.keys, self._ts)
+        is_long = ~batch.is_deleted & (batch.values.lengths > _SHORT_VALUE)
+        if is_long.any():
+            self.size += self._values.add(keys.take(is_long), batch.values.take(is_long))
+        records = _write_records(batch, ~(batch.is_deleted | is_long), self._ts)
+        self.size += self._writes.add(keys, records)
 
     def finish(self) -> tuple[RecordFile, ...]:
         return tuple(file for file in (self._values.finish(), self._writes.finish()) if file)
@@ -98,38 +123,42 @@ class _Piece:
         self._writes.abandon()
 
 
+def _write_records(batch: PairBatch, is_short: Mask, ts: int) -> ByteStrings:
+    """Encode the write record of each pair; the values that `is_short` marks are inlined."""
+    head = np.frombuffer(bytes([PUT]) + encode_uvarint(ts) + b"v\0", np.uint8)
+    heads = np.tile(head, (len(batch), 1))
+    lengths = batch.values.lengths * is_short
+    heads[batch.is_deleted, 0] = DELETE
+    heads[:, -1] = lengths
+    return concatenated(
+        ByteStrings.of_rows(heads, np.where(is_short, len(head), len(head) - 2)),
+        ByteStrings(batch.values.data, batch.values.starts, lengths),
+    )
+
+
 class _FamilyWriter:
     """Writes the SST file of one column family, creating it only if there are records."""
 
     def __init__(self, path: Path, family: str) -> None:
         self._file = RecordFile(path, family)
         self._sst: SstWriter | None = None
-        self._keys: list[bytes] = []
-        self._values: list[bytes] = []
-        self._size = 0
+        self._properties = TikvProperties(has_versions=family == WRITE)
 
-    def add(self, key: bytes, value: bytes) -> None:
-        self._keys.append(key)
-        self._values.append(value)
-        self._size += len(key) + len(value)
-        if self._size >= _BUFFERED_BYTES:
-            self._flush()
+    def add(self, keys: ByteStrings, values: ByteStrings) -> int:
+        """Append at least one record, and return the size of the keys and values."""
+        if self._sst is None:
+            self._sst = SstWriter(self._file.path, _COMPRESSION)
+        self._sst.write_columns(keys, values)
+        self._properties.add(keys, values)
+        return int(keys.lengths.sum() + values.lengths.sum())
 
     def finish(self) -> RecordFile | None:
-        if self._keys:
-            self._flush()
         if self._sst is None:
             return None
-        self._sst.finish(sync=False)
+        self._sst.finish(self._properties.finish(), sync=False)
         self._sst = None
         return self._file
 
     def abandon(self) -> None:
         if self._sst is not None:
             self._sst.abandon()
-
-    def _flush(self) -> None:
-        if self._sst is None:
-            self._sst = SstWriter(self._file.path, _COMPRESSION)
-        self._sst.write(self._keys, self._values)
-        self._keys, self._values, self._size = [], [], 0

@@ -6,10 +6,11 @@ invisible, and a delete newer than the backup would hide the restored value.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.maintain.check.file import WRITE
@@ -17,12 +18,13 @@ from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import Pairs, pairs_at, raw_pairs
+from bkctl.tikv.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
 from bkctl.tikv.release import Release, oldest_release
 from bkctl.tikv.tikv import StoreClient
 
@@ -94,15 +96,23 @@ class Reader(Struct, frozen=True):
 
         The bounds are raw user keys, and an empty `end` means no upper bound.
         """
+        return pairs_of(self._pages(start, end))
+
+    def batches(self, start: bytes, end: bytes) -> Iterator[PairBatch]:
+        """Yield the same key-value pairs as `pairs`, in non-empty batches."""
+        for keys, values in self._pages(start, end):
+            yield PairBatch.of_columns(ByteStrings.of(keys), ByteStrings.of(values))
+
+    def _pages(self, start: bytes, end: bytes) -> Pages:
         layout = self.layout
         family = layout.family if layout.has_plain_keys else ""
         for api_version, mode in layout.modes:
             stores = StoreClient(self.pd, api_version, is_raw=layout.has_plain_keys)
             for keys in KeySet.of([mode]).within(KeyRange(start, end)).ranges:
                 if layout.is_raw:
-                    yield from raw_pairs(stores, family, keys.start_key, keys.end_key)
+                    yield from raw_pages(stores, family, keys.start_key, keys.end_key)
                 else:
-                    yield from pairs_at(stores, self.ts, keys.start_key, keys.end_key)
+                    yield from pages_at(stores, self.ts, keys.start_key, keys.end_key)
 
 
 def planned_key_ranges(plan: RestorePlan) -> tuple[KeyRange, ...]:
@@ -166,7 +176,7 @@ def check_empty(
         if layout.is_raw or layout.api_version == API_V2:
             continue
         start, end = stores.region_key(keys.start_key), stores.region_key(keys.end_key)
-        for key, value in raw_pairs(StoreClient(pd, is_raw=True), WRITE, start, end):
+        for key, value in pairs_of(raw_pages(StoreClient(pd, is_raw=True), WRITE, start, end)):
             if parse_write(value).write_type in (PUT, DELETE):
                 committed = key[:-TS_SIZE].hex().upper()
                 raise _not_empty(f"still has MVCC versions of deleted key {committed}")

@@ -8,15 +8,18 @@ totals of an incremental backup include its delete records, and RawKV pairs may 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from msgspec import Struct
 
-from bkctl.codec.crc64 import crc64
 from bkctl.maintain.fetch.download import PlannedFile
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.pair_batches import PairBatch, unexpired
 from bkctl.restore.cluster.preflight import Layout, Reader
 
 
@@ -27,11 +30,13 @@ class Sums(Struct):
     size: int = 0
     crc64xor: int = 0
 
-    def add(self, key: bytes, value: bytes) -> None:
-        """Add one key-value pair to the count, size and checksum."""
-        self.pairs += 1
-        self.size += len(key) + len(value)
-        self.crc64xor ^= crc64(key + value)
+    @classmethod
+    def of(cls, batches: Iterable[PairBatch]) -> Sums:
+        """Return the totals of non-empty batches of key-value pairs."""
+        totals = Accounting()
+        for batch in batches:
+            totals.add_entries(encode_data_keys(batch.keys, 0).trimmed(1, TS_SIZE), batch.values)
+        return cls(totals.total_kvs, totals.total_bytes, totals.crc64xor)
 
 
 class RangeDifference(Struct, frozen=True):
@@ -98,9 +103,7 @@ class ReadBack(Struct, frozen=True):
         Return the number of key-value pairs in the cluster, and the difference or None if they
         match.
         """
-        found = Sums()
-        for key, value in self.reader.pairs(segment.keys.start_key, segment.keys.end_key):
-            found.add(key, value)
+        found = Sums.of(self.reader.batches(segment.keys.start_key, segment.keys.end_key))
         expected = self._totals_from_backupmeta(segment) or self._totals_from_files(segment.keys)
         is_equal = found == expected
         return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
@@ -128,8 +131,4 @@ class ReadBack(Struct, frozen=True):
 
         Deleted and expired keys are not counted.
         """
-        sums = Sums()
-        for found in self.chain.scan(keys.start_key, keys.end_key):
-            if not 0 < found.expiry <= self.now:
-                sums.add(found.key, found.value or b"")
-        return sums
+        return Sums.of(unexpired(self.chain.batches(keys.start_key, keys.end_key), self.now))

@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from itertools import chain as chained
-from itertools import islice
 
 from msgspec import Struct
 
@@ -30,10 +29,12 @@ from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.read.chain_reader import Answer, ChainReader, open_chain
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, unexpired
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.run import ClusterRequest, loader_for
+from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
@@ -188,7 +189,7 @@ class _OverwriteRun:
         """
         for part in self._parts():
             part.wait_for_locks(self.ts)
-            for _change in part.changes(self.ts, self.counts):
+            for _batch in part.changes(self.ts, self.counts):
                 pass
         return 0
 
@@ -222,12 +223,11 @@ class _OverwriteRun:
                 part.write_raw(changes)
             skips_recheck = not self._request.read_back
         else:
-            found = ((key, None if saved is None else saved.value) for key, saved in changes)
-            first_changes, skips_recheck = _take_one_transaction(found)
+            first, skips_recheck = _take_one_transaction(changes)
             if not skips_recheck:
-                commit_ts = self._load(part, chained(first_changes, found))
-            elif first_changes:
-                commit_ts = self._commit(part, first_changes)
+                commit_ts = self._load(part, chained(in_batches(first), changes))
+            elif first:
+                commit_ts = self._commit(part, [(each.key, each.value) for each in first])
         self.counts.add(counts)
         if self._request.read_back or not skips_recheck:
             self._compare_again(part)
@@ -240,7 +240,7 @@ class _OverwriteRun:
         """
         ts, left = self._pd.tso(), Counts()
         part.wait_for_locks(ts)
-        for _change in part.changes(ts, left):
+        for _batch in part.changes(ts, left):
             pass
         self._scope.check(self._reader(ts))
         if left.different:
@@ -278,7 +278,7 @@ class _OverwriteRun:
                 transaction.roll_back()
             raise
 
-    def _load(self, part: _Part, changes: Iterator[Change]) -> int:
+    def _load(self, part: _Part, changes: Iterator[PairBatch]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
         request, jobs = self._request, self._request.what.jobs
         lock = part.find_live_lock()
@@ -326,25 +326,20 @@ class _Part(Struct, frozen=True):
     keys: KeySet
     passage: ScanProgress
 
-    def changes(self, ts: int, counts: Counts) -> Iterator[tuple[bytes, Answer | None]]:
-        """Yield the keys that differ between the backup and the cluster as of `ts`.
-
-        Each key comes with its record in the backup, or with None if it must be deleted.
-        """
+    def changes(self, ts: int, counts: Counts) -> Iterator[PairBatch]:
+        """Yield the puts and deletes that make the cluster, as of `ts`, equal to the backup."""
         now = Reader(self.layout, self.pd, ts)
         for keys in self.keys.ranges:
-            pairs = now.pairs(keys.start_key, keys.end_key)
-            yield from differences(self._scan_backup(keys), pairs, counts)
+            current = now.batches(keys.start_key, keys.end_key)
+            yield from differences(self._scan_backup(keys), current, counts)
 
-    def _scan_backup(self, keys: KeyRange) -> Iterator[Answer]:
-        seconds = time.time()
-        for found in self.chain.scan(keys.start_key, keys.end_key):
-            if found.key >= self.passage.next_key:
-                self.passage.reach(found.key)
-            if not 0 < found.expiry <= seconds:
-                yield found
+    def _scan_backup(self, keys: KeyRange) -> Iterator[PairBatch]:
+        for batch in unexpired(self.chain.batches(keys.start_key, keys.end_key), time.time()):
+            if (last_key := batch.keys[len(batch) - 1]) >= self.passage.next_key:
+                self.passage.reach(last_key)
+            yield batch
 
-    def write_raw(self, changes: Iterator[tuple[bytes, Answer | None]]) -> None:
+    def write_raw(self, changes: Iterator[PairBatch]) -> None:
         """Write changed RawKV keys to the cluster in batches.
 
         A key with a TTL keeps its original expiry time.
@@ -352,11 +347,10 @@ class _Part(Struct, frozen=True):
         family = self.layout.family if self.layout.has_plain_keys else ""
         batch: list[RawChange] = []
         size = 0
-        for key, saved in changes:
-            value = None if saved is None else saved.value
-            ttl = max(1, saved.expiry - int(time.time())) if saved and saved.expiry else 0
-            batch.append(RawChange(key, value, ttl))
-            size += len(key) + len(value or b"")
+        for each in chained.from_iterable(map(PairBatch.versions, changes)):
+            ttl = max(1, each.expiry - int(time.time())) if each.expiry else 0
+            batch.append(RawChange(each.key, each.value, ttl))
+            size += len(each.key) + len(each.value or b"")
             if size >= _RAW_BYTES or len(batch) >= _RAW_KEYS:
                 write_raw(self.stores, family, batch)
                 batch, size = [], 0
@@ -382,79 +376,23 @@ def _ignore_signal(signum: int, frame: object) -> None:
     """Ignore a signal, so that it cannot interrupt a commit or rollback."""
 
 
-def _take_one_transaction(changes: Iterator[Change]) -> tuple[list[Change], bool]:
-    """Read changes from the iterator until they exceed the size limit of one transaction.
+def _take_one_transaction(changes: Iterator[PairBatch]) -> tuple[list[Version], bool]:
+    """Read batches of changes from the iterator until they exceed the limits of one transaction.
 
-    Return the changes read, and whether the iterator ended within the limit.
+    Return copies of the changes read, and whether the iterator ended within the limits.
     """
-    taken: list[Change] = []
+    taken: list[Version] = []
     size = 0
-    for key, value in islice(changes, MOST_KEYS + 1):
-        taken.append((key, value))
-        size += len(key) + len(value or b"")
-        if size > MOST_BYTES:
+    for batch in changes:
+        versions = batch.versions()
+        taken += versions
+        size += sum(len(each.key) + len(each.value or b"") for each in versions)
+        if size > MOST_BYTES or len(taken) > MOST_KEYS:
             return taken, False
-    return taken, len(taken) <= MOST_KEYS
+    return taken, True
 
 
 def _first_key(file: RecordFile) -> bytes:
     """Return the first raw user key of an SST file."""
     with FileReader(file.path) as reader:
         return split_versioned(next(SstReader(reader, file.path.name).entries(None))[0])[0]
-
-
-class Counts(Struct):
-    """Key counts from comparing a backup with the cluster.
-
-    `missing` keys are only in the backup, and `surplus` keys only in the cluster. `changed` and
-    `equal` keys are in both.
-    """
-
-    missing: int = 0
-    changed: int = 0
-    equal: int = 0
-    surplus: int = 0
-
-    @property
-    def different(self) -> int:
-        """The number of keys that differ between the backup and the cluster."""
-        return self.missing + self.changed + self.surplus
-
-    def add(self, other: Counts) -> None:
-        self.missing += other.missing
-        self.changed += other.changed
-        self.equal += other.equal
-        self.surplus += other.surplus
-
-
-def differences(
-    in_backup: Iterable[Answer], in_cluster: Iterable[tuple[bytes, bytes]], counts: Counts
-) -> Iterator[tuple[bytes, Answer | None]]:
-    """Compare a backup's records with the cluster's key-value pairs; both must be in key order.
-
-    Yield each key that differs, with its record in the backup, or with None if it must be deleted.
-    The numbers of missing, changed, equal and surplus keys are added to `counts`, which is complete
-    once the iterator is exhausted.
-    """
-    pairs = iter(in_cluster)
-    key, value = next(pairs, (None, b""))
-    for answer in in_backup:
-        wanted = answer.key
-        while key is not None and key < wanted:
-            counts.surplus += 1
-            yield key, None
-            key, value = next(pairs, (None, b""))
-        if key != wanted:
-            counts.missing += 1
-            yield wanted, answer
-            continue
-        if value == answer.value:
-            counts.equal += 1
-        else:
-            counts.changed += 1
-            yield wanted, answer
-        key, value = next(pairs, (None, b""))
-    while key is not None:
-        counts.surplus += 1
-        yield key, None
-        key, value = next(pairs, (None, b""))

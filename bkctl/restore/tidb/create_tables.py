@@ -8,6 +8,7 @@ A table that TiDB cannot create as it was is left out, and the other tables are 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
@@ -62,6 +63,7 @@ class NewTables:
         }
         self.left_out = {each.new_name: each.refusal for each in chosen if each.refusal}
         self.notes = {each.new_name: list(each.notes) for each in chosen}
+        self.check_seconds = 0.0
 
     @property
     def remaining(self) -> list[ChosenTable]:
@@ -221,7 +223,11 @@ class NewTables:
             if count != rows:
                 return f"the restored table has {count:,} rows, but the backup has {rows:,}"
             if not each.table.temp_table_type:  # TiDB cannot check these, and stores no rows.
-                self._check_table(name)
+                started_at = time.monotonic()
+                try:
+                    self._check_table(name)
+                finally:
+                    self.check_seconds += time.monotonic() - started_at
         except StatementRejectedError as e:
             return f"the restored table failed TiDB's check: {e}"
         return ""

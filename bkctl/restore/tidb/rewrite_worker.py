@@ -12,6 +12,7 @@ from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 PRELOAD = "bkctl.restore.tidb.rewrite_worker"
-_BEAT_EVERY = 4096
+# Rows are rewritten in groups that need about this much memory, whatever their column count.
+_WORKING_BYTES = 8 << 20
 
 
 class Slice(Struct, frozen=True):
@@ -130,18 +132,17 @@ def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
 
 def _rewrite_pairs(
     reader: ChainReader, part: MovedPart, job: Slice, counts: list[int]
-) -> Iterator[tuple[bytes, bytes]]:
+) -> Iterator[PairBatch]:
     """Read the job's key range from the backup, and yield its pairs with the new table's IDs.
 
     `part` says which key prefix to replace, and with what. `counts` is an output parameter: after
     the last pair, it holds [number of pairs, their size in bytes].
     """
-    prefix, cut, renumber = part.new.prefix, len(part.old.prefix), part.renumber
-    found = size = 0
-    for key, value in reader.pairs(job.start, job.end):
-        found += 1
-        size += len(key) + len(value)
-        if not found % _BEAT_EVERY:
+    step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
+    for batch in reader.batches(job.start, job.end):
+        counts[0] += len(batch)
+        counts[1] += batch.size
+        for first in range(0, len(batch), step):
             heartbeat.beat()
-        yield prefix + key[cut:], renumber(value)
-    counts[:] = found, size
+            some = batch.slice(first, first + step)
+            yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))

@@ -101,6 +101,7 @@ class TablesResult(Struct, frozen=True):
     """The outcome of `restore --tidb`, with one entry per table in `tables`.
 
     `findings` lists corruption in the backup. If there is any, no table was created.
+    `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE.
     """
 
     plan: RestorePlan
@@ -108,6 +109,7 @@ class TablesResult(Struct, frozen=True):
     tables: tuple[RestoredTable, ...] = ()
     findings: tuple[Finding, ...] = ()
     seconds: float = 0.0
+    check_seconds: float = 0.0
 
     @property
     def is_different(self) -> bool:
@@ -444,7 +446,8 @@ class _TableRestore:
                 )
             )
         seconds = round(time.monotonic() - started_at, 3)
-        return TablesResult(self._plan, self._pd.cluster_id, tuple(tables), (), seconds)
+        checks = round(self._tables.check_seconds, 3)
+        return TablesResult(self._plan, self._pd.cluster_id, tuple(tables), (), seconds, checks)
 
 
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:

@@ -16,10 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.tidb.rewrite.compare_created import same_index
-from bkctl.tidb.rewrite.rewrite_rows import EntryIds, Fills, RowIds, without_checksum
+from bkctl.tidb.rewrite.rewrite_entries import EntryIds
+from bkctl.tidb.rewrite.rewrite_rows import Fills, RowIds, without_checksums
 from bkctl.tidb.schema.table_info import Column, Index, Table
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tidb.values.encode_default import stored_default
@@ -31,12 +34,14 @@ class MovedPart(Struct, frozen=True):
     Fields:
     - `old`: the table (or partition) ID and index ID that the keys have in the backup.
     - `new`: the IDs that the keys must have in the restored table.
-    - `renumber`: a function that replaces the column and partition IDs inside a row or index value.
+    - `renumber`: a function that replaces the column and partition IDs inside rows or index values.
+    - `memory_per_pair`: about how many bytes `renumber` needs for each value, besides copies of it.
     """
 
     old: TablePart
     new: TablePart
-    renumber: Callable[[bytes], bytes]
+    renumber: Callable[[ByteStrings], ByteStrings]
+    memory_per_pair: int = 0
 
     @property
     def has_rows(self) -> bool:
@@ -48,6 +53,12 @@ class MovedPart(Struct, frozen=True):
         replacing its prefix.
         """
         return self.new.prefix + raw_key[len(self.old.prefix) :]
+
+    def moved_keys(self, raw_keys: ByteStrings) -> ByteStrings:
+        """Replace the prefix of each key in a non-empty batch; both prefixes are equally long."""
+        rows = raw_keys.padded().copy()
+        rows[:, : len(self.new.prefix)] = np.frombuffer(self.new.prefix, np.uint8)
+        return ByteStrings.of_rows(rows, raw_keys.lengths)
 
 
 def moved_parts(old: Table, new: Table) -> list[MovedPart]:
@@ -62,10 +73,11 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
         each.id: other.id for each, other in zip(old.partitions, new.partitions, strict=True)
     }
     rows = _row_ids(old, new, ids)
+    renumber, memory = (rows.renumber, rows.memory_per_row) if rows else (without_checksums, 0)
     entries = EntryIds(ids, partitions)
     parts = []
     for old_id, new_id in (partitions or {old.id: new.id}).items():
-        parts.append(MovedPart(TablePart(old_id), TablePart(new_id), rows))
+        parts.append(MovedPart(TablePart(old_id), TablePart(new_id), renumber, memory))
     for index, other in _stored_indexes(old, new):
         table_ids = partitions if partitions and not index.is_global else {old.id: new.id}
         for old_id, new_id in table_ids.items():
@@ -110,8 +122,8 @@ def _column_ids(old: Table, new: Table) -> dict[int, int]:
     return ids
 
 
-def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], bytes]:
-    """Return a function that converts a stored row of table `old` to the column IDs of `new`."""
+def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> RowIds | None:
+    """Return the conversion of rows from the column IDs of `old` to `new`, if one is needed."""
     created = {each.id: each for each in new.columns}
     fills: Fills = {
         ids[column.id]: stored_default(column)
@@ -120,8 +132,8 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
     }
     was_changed = len(ids) != max(old.max_col_id, len(old.cols or ()))
     if fills or was_changed or any(old_id != new_id for old_id, new_id in ids.items()):
-        return RowIds(ids, fills).renumber
-    return without_checksum
+        return RowIds(ids, fills)
+    return None
 
 
 def _needs_fill(column: Column, created: Column) -> bool:

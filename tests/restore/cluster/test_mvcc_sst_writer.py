@@ -7,8 +7,12 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.mvcc_sst_writer import Change, write_records
+from bkctl.restore.cluster.mvcc_sst_writer import Change, TikvProperties, write_records
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
@@ -29,9 +33,13 @@ def _changes(count: int) -> list[Change]:
     ]
 
 
+def _batches(changes: list[Change]) -> list[PairBatch]:
+    return list(in_batches(Version(*change) for change in changes))
+
+
 def test_records_have_tikvs_format(tmp_path: Path) -> None:
     changes = _changes(500)
-    pieces = list(write_records(changes, _TS, tmp_path, 100_000))
+    pieces = list(write_records(_batches(changes), _TS, tmp_path, 100_000))
     assert len(pieces) > 3
     data = StoreData(tmp_path / "store")
     try:
@@ -55,9 +63,22 @@ def test_records_have_tikvs_format(tmp_path: Path) -> None:
         data.close()
 
 
+def test_files_have_the_properties_that_their_records_give(tmp_path: Path) -> None:
+    (files,) = write_records(_batches(_changes(500)), _TS, tmp_path)
+    for file in files:
+        with FileReader(file.path) as reader:
+            sst = SstReader(reader, file.path.name)
+            expected = TikvProperties(has_versions=file.family == "write")
+            for keys, values in record_columns(sst):
+                expected.add(keys, values)
+            found = {name: value for name, value in sst.properties.user.items() if "tikv" in name}
+        assert found == expected.finish()
+    assert found["tikv.num_deletes"] == (100).to_bytes(8, "big")
+
+
 def test_empty_input_creates_no_file(tmp_path: Path) -> None:
     assert list(write_records([], _TS, tmp_path)) == []
-    only_delete = list(write_records([(b"a", None)], _TS, tmp_path))
+    only_delete = list(write_records(_batches([(b"a", None)]), _TS, tmp_path))
     assert [[file.family for file in files] for files in only_delete] == [["write"]]
 
 
@@ -70,8 +91,7 @@ def test_ingested_files_override_the_existing_data(tmp_path: Path) -> None:
         with PdClient(cluster.pd_address) as pd:
             stores = StoreClient(pd)
             loader = Loader(stores, Importer(stores, 0), has_plain_keys=False, seconds=10)
-            for files in write_records(changes, pd.tso(), tmp_path):
-                for file in files:
-                    loader.load(file.path, file.path.name, file.family)
+            for files in write_records(_batches(changes), pd.tso(), tmp_path):
+                loader.load_all(files)
         assert cluster.contents() == {key: value for key, value in changes if value is not None}
         assert set(cluster.contents(before)) == {b"key000000", b"key000001"}

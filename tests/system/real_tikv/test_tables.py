@@ -12,6 +12,7 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
@@ -84,14 +85,18 @@ def test_values_are_written_as_tidb_writes_them(real: Real, name: str) -> None:
     """Each value, taken for the default of its column, gives the bytes that are in the row."""
     table, compared = real.tables[name], 0
     for row, said in zip(real.rows[name][:200], real.said[name]["rows"][:200], strict=True):
-        for column, value in zip(table.columns, said, strict=True):
-            if value is None or column.has(PRIMARY):
-                continue
-            for with_default in as_default(column, value):
-                alone = RowIds({column.id: 1}, {}).renumber(row)
-                made = RowIds({}, {1: stored_default(with_default)}).renumber(EMPTY_ROWS[row[0]])
-                assert made == alone, (column.name.text, value)
-                compared += 1
+        stored, empty = ByteStrings.of([row]), ByteStrings.of([EMPTY_ROWS[row[0]]])
+        defaults = {
+            column.id: [stored_default(each) for each in as_default(column, value)]
+            for column, value in zip(table.columns, said, strict=True)
+            if value is not None and not column.has(PRIMARY)
+        }
+        # A column can have several forms of the same default.
+        for form in range(max(map(len, defaults.values()), default=0)):
+            fills = {id_: forms[form] for id_, forms in defaults.items() if form < len(forms)}
+            kept = RowIds({id_: id_ for id_ in fills}, {}).renumber(stored)
+            assert RowIds({}, fills).renumber(empty)[0] == kept[0], said
+            compared += len(fills)
     assert compared > 500
 
 

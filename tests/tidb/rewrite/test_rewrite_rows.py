@@ -7,64 +7,108 @@ import struct
 
 import pytest
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.tidb.rewrite.rewrite_rows import EntryIds, RowIds, without_checksum
+from bkctl.tidb.rewrite.rewrite_entries import EntryIds
+from bkctl.tidb.rewrite.rewrite_rows import RowIds, without_checksums
 from bkctl.tidb.values.encode_value import StoredValue
+from tests.support.soak import rounds
 from tests.tidb.made import number, row_v1, row_v2
 
+_DEFAULT = StoredValue(b"new", b"\x02\x06new")
 
-@pytest.mark.parametrize("encode", [row_v1, row_v2])
-def test_mapped_columns_get_new_ids_and_unmapped_ones_are_removed(encode: object) -> None:
-    assert callable(encode)
-    draw = random.Random(4)
-    for _ in range(300):
+
+def rewritten(renumber, values: list[bytes]) -> list[bytes]:
+    """Rewrite a batch, and check that the input is left unchanged."""
+    batch = ByteStrings.of(values)
+    batch.data = batch.data.copy()
+    found = renumber(batch).tolist()
+    assert batch.tolist() == values
+    return found
+
+
+def random_row(draw: random.Random, ids: list[int]) -> dict[int, bytes | None]:
+    row = {
+        each: draw.choice((None, b"", draw.randbytes(draw.randint(1, 40))))
+        for each in sorted(draw.sample(ids, draw.randint(0, len(ids))))
+    }
+    if row and draw.random() < 0.03:
+        row[min(row)] = bytes(draw.randint(65_500, 65_540))
+    return row
+
+
+def with_checksum(row: bytes) -> bytes:
+    return row[:1] + bytes([row[1] | 2]) + row[2:] + b"\x01" + bytes(4)
+
+
+def test_columns_are_renumbered_removed_and_filled() -> None:
+    for seed in range(rounds(120, soak=20_000)):
+        draw = random.Random(seed)
         old_ids = draw.sample(range(1, draw.choice((9, 255, 700))), draw.randint(1, 8))
-        row = {each: draw.choice((None, b"", draw.randbytes(9))) for each in sorted(old_ids)}
-        if draw.random() < 0.05:
-            row[old_ids[0]] = bytes(70_000)
         kept = draw.sample(old_ids, draw.randint(0, len(old_ids)))
-        ids = dict(zip(kept, draw.sample(range(1, 400), len(kept)), strict=True))
-        expected = encode({ids[each]: value for each, value in row.items() if each in ids})
-        assert RowIds(ids, {}).renumber(encode(row)) == (expected or b"\0")
+        ids = dict(zip(kept, draw.sample(range(1, draw.choice((9, 400))), len(kept)), strict=True))
+        filled = draw.sample([*ids.values(), 401], draw.randint(0, min(3, len(ids) + 1)))
+        defaults = {each: draw.choice((None, b"new")) for each in filled}
+        fills = {each: value and _DEFAULT for each, value in defaults.items()}
+        encoders = draw.choice(([row_v2], [row_v1, row_v2]))
+        stored, expected = [], []
+        for _ in range(draw.choice((1, 40))):
+            row, encode = random_row(draw, old_ids), draw.choice(encoders)
+            new = {ids[each]: value for each, value in row.items() if each in ids}
+            new |= {each: value for each, value in defaults.items() if each not in new}
+            has_checksum = encode is row_v2 and draw.random() < 0.2
+            stored.append(with_checksum(encode(row)) if has_checksum else encode(row) or b"\0")
+            expected.append(encode(new) or b"\0")
+        assert rewritten(RowIds(ids, fills).renumber, stored) == expected, seed
 
 
-@pytest.mark.parametrize("encode", [row_v1, row_v2])
-def test_rows_older_than_a_column_get_its_default(encode: object) -> None:
-    assert callable(encode)
-    fills = {5: StoredValue(b"new", b"\x02\x06new"), 6: None}
-    rows = RowIds({1: 2, 3: 5}, fills)
-    assert rows.renumber(encode({1: b"a"})) == encode({2: b"a", 5: b"new", 6: None})
-    assert rows.renumber(encode({1: b"a", 3: None})) == encode({2: b"a", 5: None, 6: None})
-
-
-def test_index_entries_get_new_column_and_partition_ids() -> None:
-    restored, moved = row_v2({4: b"Text"}), row_v2({2: b"Text"})
-    handle = b"\x7f" + struct.pack(">H", 5) + b"clust"
-    entries = EntryIds({4: 2}, {77: 5001})
-    for old, new in (
+@pytest.mark.parametrize("ids", [{4: 2}, {4: 4}])
+def test_index_entries_get_new_column_and_partition_ids(ids: dict[int, int]) -> None:
+    restored, moved = row_v2({4: b"Text"}), row_v2({ids[4]: b"Text"})
+    handle = b"\x7f" + struct.pack(">H", 300) + b"\x80" * 300
+    old, new = b"\x7e" + number(77), b"\x7e" + number(5001)
+    cases = [
         (b"0", b"0"),
         (bytes(8), bytes(8)),
         (b"\x08" + restored + bytes(8), b"\x08" + moved + bytes(8)),
         (b"\0\x7d\x01" + handle + restored, b"\0\x7d\x01" + handle + moved),
-        (b"\x08\x7e" + number(77) + bytes(8), b"\x08\x7e" + number(5001) + bytes(8)),
+        (b"\x08" + old + bytes(8), b"\x08" + new + bytes(8)),
+        (b"\x08\x7e" + number(5001) + bytes(8), b"\x08\x7e" + number(3) + bytes(8)),
+        (b"\0\x7d\x01" + handle + old + restored, b"\0\x7d\x01" + handle + new + moved),
+        (b"\x09" + b"\x7e\x7f\x80" * 3, b"\x09" + b"\x7e\x7f\x80" * 3),
         (b"\0\x7d\x01" + handle, b"\0\x7d\x01" + handle),
-    ):
-        assert entries.renumber(old) == new
+    ]
+    entries = EntryIds(ids, {5001: 3, 77: 5001})
+    for batch in (cases, *([case] for case in cases)):
+        assert rewritten(entries.renumber, [each for each, _ in batch]) == [e for _, e in batch]
     with pytest.raises(CorruptionError, match="partition"):
-        entries.renumber(b"\x08\x7e" + number(78) + bytes(8))
+        rewritten(entries.renumber, [b"\x08\x7e" + number(78) + bytes(8)])
+    with pytest.raises(CorruptionError, match="truncated"):
+        rewritten(entries.renumber, [b"\0" + handle[:-1]])
 
 
 def test_row_checksums_are_removed() -> None:
-    row = row_v2({1: b"a", 2: None, 3: b"bc"})
-    with_sum = row[:1] + b"\x02" + row[2:] + b"\x01" + bytes(4)
-    assert without_checksum(with_sum) == row
-    assert without_checksum(row) == row
-    assert RowIds({1: 1, 2: 2, 3: 3}, {}).renumber(with_sum) == row
+    draw = random.Random(2)
+    rows = [row_v2(random_row(draw, [1, 2, 3, 300])) for _ in range(200)]
+    stored = [draw.choice((row, with_checksum(row))) for row in rows]
+    others = [row_v1({1: b"a"}), b"\0", b""]
+    assert rewritten(without_checksums, stored + others) == rows + others
+    with pytest.raises(CorruptionError, match="truncated"):
+        rewritten(without_checksums, [with_checksum(row_v2({1: b"long value"}))[:-8]])
 
 
 @pytest.mark.parametrize(
-    "row", [b"\x80", b"\x80\0\x02\0\0\0\x01", b"\x08\x02", b"\x05", b"\x08\x02\xee"]
+    "row",
+    [
+        b"\x80",
+        b"\x80\0\x02\0\0\0\x01",
+        b"\x80\0\x01\0\0\0\x01\x02\0a",
+        b"\x80\0\x02\0\0\0\x01\x02\x02\0\x01\0ab",
+        b"\x08\x02",
+        b"\x05",
+        b"\x08\x02\xee",
+    ],
 )
 def test_a_malformed_row_raises_corruption_error(row: bytes) -> None:
     with pytest.raises(CorruptionError):
-        RowIds({1: 1}, {}).renumber(row)
+        rewritten(RowIds({1: 1}, {}).renumber, [row, row_v2({1: bytes(50)})])

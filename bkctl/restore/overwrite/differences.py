@@ -1,0 +1,79 @@
+"""Compares the pairs of a backup with those of a cluster, in batches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.batch_join import aligned
+from bkctl.codec.sorted_strings import search
+from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.repository.read.pair_batches import PairBatch
+
+
+class Counts(Struct):
+    """Key counts from comparing a backup with the cluster.
+
+    `missing` keys are only in the backup, and `surplus` keys only in the cluster. `changed` and
+    `equal` keys are in both.
+    """
+
+    missing: int = 0
+    changed: int = 0
+    equal: int = 0
+    surplus: int = 0
+
+    @property
+    def different(self) -> int:
+        """The number of keys that differ between the backup and the cluster."""
+        return self.missing + self.changed + self.surplus
+
+    def add(self, other: Counts) -> None:
+        self.missing += other.missing
+        self.changed += other.changed
+        self.equal += other.equal
+        self.surplus += other.surplus
+
+
+def differences(
+    in_backup: Iterator[PairBatch], in_cluster: Iterator[PairBatch], counts: Counts
+) -> Iterator[PairBatch]:
+    """Yield non-empty batches of the changes that make the cluster's pairs equal to the backup's.
+
+    A change is a pair of the backup, or the deletion of a key that only the cluster has. The keys
+    are added to `counts`, which is complete once the iterator is exhausted.
+    """
+    for step in aligned([in_backup, in_cluster]):
+        saved, current = step.get(0), step.get(1)
+        if saved is not None and current is not None:
+            at, is_found = search(current.keys, saved.keys)
+            is_equal, is_kept = is_found.copy(), np.zeros(len(current), np.bool_)
+            is_equal[is_found] = _equal(
+                saved.values.take(is_found), current.values.take(at[is_found])
+            )
+            is_kept[at[is_found]] = True
+            found, equal = int(np.count_nonzero(is_found)), int(np.count_nonzero(is_equal))
+            counts.add(Counts(len(saved) - found, found - equal, equal))
+            saved, current = saved.without(is_equal), current.without(is_kept)
+        elif saved is not None:
+            counts.missing += len(saved)
+        if current:
+            counts.surplus += len(current)
+            deletes = replace(current, is_deleted=np.ones(len(current), np.bool_))
+            yield saved.overlaid(deletes) if saved else deletes
+        elif saved:
+            yield saved
+
+
+def _equal(left: ByteStrings, right: ByteStrings) -> Mask:
+    """Return for each position whether two batches have the same string there."""
+    is_equal: Mask = left.lengths == right.lengths
+    places = np.flatnonzero(is_equal & (left.lengths > 0))
+    left, right = left.take(places), right.take(places)
+    differs = left.side_by_side() != right.side_by_side()
+    if differs.any():
+        is_equal[places] = ~np.logical_or.reduceat(differs, np.cumsum(left.lengths) - left.lengths)
+    return is_equal
