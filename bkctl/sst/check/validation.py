@@ -36,7 +36,9 @@ from bkctl.sst.read.reader import INDEX, PROPERTIES, SstReader
 # Smaller batches take more time, and larger ones more memory.
 BATCH_BYTES = 2 << 20
 _BLOCKS_AT_A_TIME = 256
-_USUAL_BLOCK = 32 << 10
+_FIRST_BLOCKS = 8
+# Without prefix compression, a batch's keys may take about this many times the size of its blocks.
+_KEY_EXPANSION = 4
 # Up to this many stored bytes, checking record by record is faster than vectorized checking.
 _SMALL_GROUP = 4 << 10
 _KIND_MASK = np.uint64(0xFF)
@@ -347,13 +349,17 @@ class SstCheck:
         """
         remaining = iter(entries)
         group: list[IndexEntry] = []
-        expected = batch_bytes // _USUAL_BLOCK + 1
+        expected = _FIRST_BLOCKS
         while group := [*group, *islice(remaining, _BLOCKS_AT_A_TIME - len(group))]:
             is_small = group[-1].handle.end - group[0].handle.offset <= _SMALL_GROUP
             if not is_small and (records := self._check_columns(group[:expected], batch_bytes)):
                 count = len(records.offsets)
                 # Blocks that are read but do not fit in the batch have to be read again.
                 expected = count + 1 if count < expected else 2 * count
+                key_bytes = len(records.keys.data)
+                expected = min(
+                    expected, count * _KEY_EXPANSION * batch_bytes // (key_bytes + 1) + 1
+                )
                 yield records
                 del records  # free them before the next blocks are read
             else:

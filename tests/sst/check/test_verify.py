@@ -23,6 +23,7 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.checksums import ChecksumType as StoredChecksum
 from bkctl.sst.format.corruption import Damage, DamageList
 from bkctl.sst.read.reader import SstReader
+from bkctl.sst.write.writer import Compression, SstWriter
 from tests.sst.rocks import SHARED, records, write_sst
 from tests.sst.table_builder import (
     BytesReader,
@@ -206,6 +207,16 @@ def test_each_record_is_passed_on_with_the_offset_of_its_block(tmp_path: Path) -
         for offset, keys, values in SstReader(BytesReader(data), "a").block_entries()
         for key, value in zip(keys, values, strict=True)
     ]
+
+
+def test_batches_stay_small_if_keys_share_long_prefixes(tmp_path: Path) -> None:
+    writer = SstWriter(tmp_path / "a.sst", Compression())
+    writer.write([b"z" * 3000 + b"%05d" % i for i in range(12_000)], [b"v"] * 12_000)
+    writer.finish()
+    sizes: list[int] = []
+    reader = BytesReader((tmp_path / "a.sst").read_bytes())
+    assert verify_sst(reader, "a.sst", lambda found: sizes.append(len(found.keys.data))) == []
+    assert max(sizes) < 12 << 20
 
 
 SOUND = [(internal(key), value) for key, value in records(10)]
