@@ -224,7 +224,7 @@ class ParquetFile:
         if self._waiting >= self._group_bytes or self._rows >= _GROUP_ROWS:
             self._write_group()
 
-    def prepare_to_wait(self) -> None:
+    def flush_if_backlogged(self) -> None:
         """Write the last row group now if another file's is still waiting for `finish`.
 
         Files are finished in the background, where slow uploads would make row groups pile up.

@@ -281,7 +281,7 @@ class RowFiles:
         if self._file is None:
             return
         if isinstance(self._file, ParquetFile):
-            self._file.prepare_to_wait()
+            self._file.flush_if_backlogged()
         file, self._file = self._file, None
         assert self._table is not None
         self._hand_over(file, self._name, self._table.stem, self._rows)

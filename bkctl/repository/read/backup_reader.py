@@ -28,6 +28,7 @@ from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, newest_pairs
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
+from bkctl.storage.base import NotFoundError
 from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:
@@ -126,10 +127,11 @@ class BackupSnapshot:
                 for batch in self._read_file_batches(file, start, end, plain_bytes):
                     yield batch
                     rest = batch.keys[len(batch) - 1] + b"\0"
-            except CorruptionError:
+            except (CorruptionError, NotFoundError):
                 # Reading by key yields the pairs before the fault, and raises the exact error. A
                 # fault may also be in a block after `end`, which is then not read.
-                yield from in_batches(self._read_file_versions(file, rest, end, ahead=True))
+                versions = self._read_file_versions(file, rest, end, ahead=True)
+                yield from in_batches(versions, plain_bytes)
 
     def _read_file_batches(
         self, file: BackupFile, start: bytes, end: bytes, plain_bytes: int
@@ -209,7 +211,7 @@ class RawSnapshot:
                     yield self._version(file, raw_key, ts, stored)
 
     def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
-        return in_batches(self.versions(start, end))
+        return in_batches(self.versions(start, end), plain_bytes)
 
     def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> Version:
         try:
@@ -242,9 +244,14 @@ def batches_of_chain(
     plain_bytes = min(_BATCH_BYTES, _CHAIN_BYTES // len(layers))
 
     def read(number: int, backup: Versions, usable: KeySet) -> Iterator[PairBatch]:
+        last_key = None
         for keys in usable.within(KeyRange(start, end)).ranges:
             for batch in backup.batches(keys.start_key, keys.end_key, plain_bytes):
-                yield replace(batch, backups=np.full(len(batch), number))
+                # Should a file have several versions of a key, the first one is the newest.
+                newest = batch.without(~batch.keys.differs_from_previous(last_key))
+                last_key = batch.keys[len(batch) - 1]
+                if len(newest):
+                    yield replace(newest, backups=np.full(len(newest), number))
 
     return newest_pairs([read(number, *layer) for number, layer in enumerate(layers)])
 

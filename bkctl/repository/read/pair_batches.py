@@ -135,7 +135,7 @@ class PairBatch(Struct, frozen=True):
         ).take(order)
 
 
-def in_batches(versions: Iterable[Version]) -> Iterator[PairBatch]:
+def in_batches(versions: Iterable[Version], most_bytes: int = _MOST_BYTES) -> Iterator[PairBatch]:
     """Group versions into growing batches. Those read before an error are still yielded."""
     group: list[Version] = []
     size, most = 0, 128
@@ -143,9 +143,10 @@ def in_batches(versions: Iterable[Version]) -> Iterator[PairBatch]:
         for each in versions:
             group.append(each)
             size += len(each.key) + len(each.value or b"")
-            if len(group) == most or size >= _MOST_BYTES:
-                yield PairBatch.of(group)
+            if len(group) == most or size >= most_bytes:
+                batch = PairBatch.of(group)
                 group, size, most = [], 0, min(2 * most, _MOST_PAIRS)
+                yield batch
     except BkctlError:
         if group:
             yield PairBatch.of(group)

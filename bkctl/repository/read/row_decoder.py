@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 Row = Mapping[str, bytes | None]
 """A row's values by column name, in SQL text form; None is NULL."""
 
-# The limits of a batch. That of the bytes applies to the stored rows, and again to their text.
+# The limits of a batch. The byte limit applies to the stored rows, and again to their text.
 _MAX_ROWS, _MAX_CELLS, _MAX_BYTES = 16_000, 1 << 18, 2 << 20
-# A column that cannot be decoded leaves at most this many rows undecoded that do not need it.
+# If a column cannot be decoded, at most this many rows around it are shown as stored bytes.
 _ROWS_PER_FAILURE = 1000
 _ID_SIZE = 8
 

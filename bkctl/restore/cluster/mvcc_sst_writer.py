@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.string_assembly import concatenated
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
@@ -110,9 +111,11 @@ class _Piece:
         keys = encode_data_keys(batch.keys, self._ts)
         is_long = ~batch.is_deleted & (batch.values.lengths > _SHORT_VALUE)
         if is_long.any():
-            self.size += self._values.add(keys.take(is_long), batch.values.take(is_long))
+            # The SST writer buffers records, which must not keep their entire batches alive.
+            long_keys, long_values = keys.take(is_long), batch.values.take(is_long)
+            self.size += self._values.add(concatenated(long_keys), concatenated(long_values))
         records = _write_records(batch, ~(batch.is_deleted | is_long), self._ts)
-        self.size += self._writes.add(keys, records)
+        self.size += self._writes.add(_without_padding(keys), records)
 
     def finish(self) -> tuple[RecordFile, ...]:
         return tuple(file for file in (self._values.finish(), self._writes.finish()) if file)
@@ -121,6 +124,18 @@ class _Piece:
         """Delete this batch's partly written SST files; finished files are kept."""
         self._values.abandon()
         self._writes.abandon()
+
+
+def _without_padding(keys: ByteStrings) -> ByteStrings:
+    """Copy keys of several lengths next to each other, with their common prefixes.
+
+    The SST writer then needs no memory in proportion to the longest key for all others.
+    """
+    if keys.width is not None:
+        return keys
+    packed = concatenated(keys)
+    packed.common = common_with_previous(keys, keys.padded())
+    return packed
 
 
 def _write_records(batch: PairBatch, is_short: Mask, ts: int) -> ByteStrings:

@@ -24,12 +24,12 @@ from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.text_batches import (
     Piece,
     are_unprintable,
-    having,
+    has_marked_byte,
     join_lines,
-    only,
-    optional,
-    scattered,
     starting_with,
+    strings_where,
+    text_where,
+    texts_at,
 )
 
 if TYPE_CHECKING:
@@ -53,8 +53,8 @@ def json_lines(found: DecodedPairs, backups: Sequence[str]) -> str:
     pieces: list[Piece] = [
         *(b'{"key": "', in_hex(pairs.keys), b'", "value": "', in_hex(pairs.values)),
         b'", "commit_ts": ',
-        only(number_texts(pairs.commit_ts, np.zeros(count, np.bool_)), has_ts),
-        optional(b"null", ~has_ts),
+        strings_where(number_texts(pairs.commit_ts, np.zeros(count, np.bool_)), has_ts),
+        text_where(b"null", ~has_ts),
         *(b', "backup": ', names.take(pairs.backups)),
         f', "table": {json.dumps(found.table)}, "row": '.encode(),
     ]
@@ -65,7 +65,7 @@ def json_lines(found: DecodedPairs, backups: Sequence[str]) -> str:
         for place, (name, column) in enumerate(found.columns.items()):
             pieces += (f"{', ' if place else ''}{_quoted(name)}: ".encode(), *_json_values(column))
         pieces.append(b"}")
-    pieces += (b"}", optional(ROW_SEPARATOR.encode(), np.arange(count) < count - 1))
+    pieces += (b"}", text_where(ROW_SEPARATOR.encode(), np.arange(count) < count - 1))
     return join_lines(pieces, count)
 
 
@@ -74,11 +74,11 @@ def _json_values(column: ShownColumn) -> list[Piece]:
     rows = np.flatnonzero(~is_plain & ~column.is_null)
     others = map(as_json, column.take(rows).tolist())
     texts = (_quoted(each) if type(each) is str else json.dumps(each) for each in others)
-    quote = optional(b'"', is_plain)
+    quote = text_where(b'"', is_plain)
     return [
-        *(quote, only(column.texts, is_plain), quote),
-        optional(b"null", column.is_null),
-        scattered(texts, rows, len(is_plain)),
+        *(quote, strings_where(column.texts, is_plain), quote),
+        text_where(b"null", column.is_null),
+        texts_at(texts, rows, len(is_plain)),
     ]
 
 
@@ -87,7 +87,7 @@ def _are_plain(column: ShownColumn, data: U8) -> Mask:
     if column.is_bits:
         return np.zeros(len(column.texts), np.bool_)
     is_special = are_unprintable(data) | (data == _QUOTE) | (data == _BACKSLASH)
-    return ~having(column.texts, is_special) & ~column.is_null
+    return ~has_marked_byte(column.texts, is_special) & ~column.is_null
 
 
 def print_lines(page: Page, found: DecodedPairs) -> None:
@@ -112,25 +112,30 @@ def print_lines(page: Page, found: DecodedPairs) -> None:
 def _text_values(column: ShownColumn) -> list[Piece]:
     texts, data = column.texts, column.texts.side_by_side()
     is_plain = _are_plain(column, data)
-    is_unclear = having(texts, data == _SPACE) | (texts.lengths == 0) | starting_with(texts, b"0x")
+    is_unclear = (
+        has_marked_byte(texts, data == _SPACE) | (texts.lengths == 0) | starting_with(texts, b"0x")
+    )
     is_unclear |= starting_with(texts, b"NULL") & (texts.lengths == len(b"NULL"))
     rows = np.flatnonzero(~is_plain & ~column.is_null)
     others = map(printable, map(value_in_line, column.take(rows).tolist()))
-    quote = optional(b'"', is_plain & is_unclear)
+    quote = text_where(b'"', is_plain & is_unclear)
     return [
-        *(quote, only(texts, is_plain), quote),
-        optional(b"NULL", column.is_null),
-        scattered(others, rows, len(texts)),
+        *(quote, strings_where(texts, is_plain), quote),
+        text_where(b"NULL", column.is_null),
+        texts_at(others, rows, len(texts)),
     ]
 
 
 def _stored_values(values: ByteStrings) -> list[Piece]:
     """Return the values as `format_value` formats them."""
     data = values.side_by_side()
-    is_plain, is_binary = ~having(values, are_unprintable(data)), having(values, data < _SPACE)
+    is_plain, is_binary = (
+        ~has_marked_byte(values, are_unprintable(data)),
+        has_marked_byte(values, data < _SPACE),
+    )
     rows = np.flatnonzero(~is_plain & ~is_binary)
-    others = scattered(map(format_value, values.take(rows).tolist()), rows, len(values))
-    return [only(values, is_plain), in_hex(only(values, is_binary)), others]
+    others = texts_at(map(format_value, values.take(rows).tolist()), rows, len(values))
+    return [strings_where(values, is_plain), in_hex(strings_where(values, is_binary)), others]
 
 
 def _keys(keys: ByteStrings) -> list[Piece]:
@@ -149,20 +154,20 @@ def _keys(keys: ByteStrings) -> list[Piece]:
         is_usual = ~starting_with(tails, b"\xff") & (tails.lengths > (9 if is_row else 0))
         is_number = (tails.lengths == 8) & is_row
         pieces += (
-            optional(describe_key(part.prefix).encode(), is_usual | is_number),
-            *(optional(b"_", is_usual), in_hex(only(tails, is_usual))),
+            text_where(describe_key(part.prefix).encode(), is_usual | is_number),
+            *(text_where(b"_", is_usual), in_hex(strings_where(tails, is_usual))),
             *_row_ids(tails, is_number),
         )
         is_usual |= is_number
     rows = np.flatnonzero(~is_usual)
-    return [*pieces, scattered(map(describe_key, keys.take(rows).tolist()), rows, len(keys))]
+    return [*pieces, texts_at(map(describe_key, keys.take(rows).tolist()), rows, len(keys))]
 
 
 def _row_ids(handles: ByteStrings, is_number: Mask) -> Iterator[Piece]:
     if is_number.any():
         ids = np.zeros(len(handles), np.int64)
         ids[is_number] = (handles.take(is_number).words(0, ">") ^ np.uint64(1 << 63)).view(np.int64)
-        yield only(number_texts(np.abs(ids).view(np.uint64), ids < 0), is_number)
+        yield strings_where(number_texts(np.abs(ids).view(np.uint64), ids < 0), is_number)
 
 
 def _escaped(keys: ByteStrings) -> ByteStrings:

@@ -84,7 +84,7 @@ def _encoded(value: object) -> str:
 
 
 class FormattedRows(Struct, frozen=True):
-    """Rows that are already redacted and formatted as JSON objects, in non-empty chunks.
+    """Rows that are already formatted as JSON objects, in non-empty chunks; not redacted.
 
     `ROW_SEPARATOR` is between the rows of a chunk.
     """
@@ -174,7 +174,7 @@ class Page(Struct, frozen=True):
 
     @staticmethod
     def write(lines: str) -> None:
-        """Print complete lines that are already redacted and escaped."""
+        """Print complete lines that are already escaped. They are not redacted."""
         if not quiet.hold(lines, is_answer=True):
             sys.stdout.write(lines)
 

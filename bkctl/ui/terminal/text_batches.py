@@ -29,21 +29,21 @@ def join_lines(pieces: Iterable[Piece], count: int) -> str:
     return str(lines.data[: int(lines.lengths.sum())].data, "utf-8")
 
 
-def optional(text: bytes, is_present: Mask) -> Piece:
+def text_where(text: bytes, is_present: Mask) -> Piece:
     """Return a piece that is `text` in the lines that `is_present` marks, and otherwise empty."""
     if is_present.all():
         return text
-    return only(repeated(text, len(is_present)), is_present) if is_present.any() else b""
+    return strings_where(repeated(text, len(is_present)), is_present) if is_present.any() else b""
 
 
-def only(strings: ByteStrings, is_present: Mask) -> ByteStrings:
+def strings_where(strings: ByteStrings, is_present: Mask) -> ByteStrings:
     """Return the strings that `is_present` marks, and empty strings in place of the others."""
     if is_present.all():
         return strings
     return ByteStrings(strings.data, strings.starts, strings.lengths * is_present)
 
 
-def scattered(texts: Iterable[str], rows: I64, count: int) -> Piece:
+def texts_at(texts: Iterable[str], rows: I64, count: int) -> Piece:
     """Return a piece that has `texts` in the lines `rows`, and is empty in the others."""
     if not len(rows):
         return b""
@@ -53,7 +53,7 @@ def scattered(texts: Iterable[str], rows: I64, count: int) -> Piece:
     return ByteStrings(found.data, starts, lengths)
 
 
-def having(strings: ByteStrings, is_marked: Mask) -> Mask:
+def has_marked_byte(strings: ByteStrings, is_marked: Mask) -> Mask:
     """Return which strings have a byte that `is_marked` marks in `strings.side_by_side()`."""
     found = np.zeros(len(strings), np.bool_)
     if is_marked.any():

@@ -25,7 +25,7 @@ def test_only_one_waiting_file_buffers_rows(
         file = ParquetFile(OutputFile(tmp_path / name, None), TABLE.columns, frozenset(), "none")
         pairs = ByteStrings.of([b"z" + name.encode()]), ByteStrings.of([VALUE])
         file.write(raw_pairs(*pairs, API_V1, ExportKeyFormat.ESCAPED))
-        file.prepare_to_wait()
+        file.flush_if_backlogged()
         return file
 
     files = [waiting(name) for name in "abc"]

@@ -14,6 +14,7 @@ from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read import backup_reader
 from bkctl.repository.read.backup_reader import BackupSnapshot, batches_of_chain
 from bkctl.sst.write import table_builder
+from bkctl.storage.base import NotFoundError
 from tests.support.handmade_backups import MadeBackup, put, write_record
 from tests.support.soak import rounds
 
@@ -111,3 +112,22 @@ def test_a_missing_long_value_is_an_error(tmp_path: Path, stored_key: bytes | No
     with pytest.raises(CorruptionError, match="default CF"):
         read([(BackupSnapshot(made.backup_dir, made.files), ALL_KEYS)], into=found)
     assert found == [(b"a", b"v", 10, 0)]
+
+
+def test_the_pairs_before_a_missing_file_are_returned(tmp_path: Path) -> None:
+    made = made_backup(tmp_path, {b"a": b"v", b"b": bytes(300)}, 10)
+    (made.folder / made.files[1].name).unlink()
+    found = []
+    with pytest.raises(NotFoundError):
+        read([(BackupSnapshot(made.backup_dir, made.files), ALL_KEYS)], into=found)
+    assert found == [(b"a", b"v", 10, 0)]
+
+
+def test_only_the_newest_version_in_a_file_counts(tmp_path: Path) -> None:
+    made = MadeBackup(tmp_path)
+    records = [(versioned_key(b"a", 900), write_record(b"D", 5))]
+    records += [put(key, ts, b"%d" % ts) for key in (b"a", b"b") for ts in range(500, 10, -1)]
+    made.add("write", records)
+    assert read([(BackupSnapshot(made.backup_dir, made.files), ALL_KEYS)]) == [
+        (b"b", b"500", 500, 0)
+    ]

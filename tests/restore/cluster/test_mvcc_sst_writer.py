@@ -5,6 +5,7 @@ them into a mock TiKV.
 from __future__ import annotations
 
 import random
+import weakref
 from pathlib import Path
 
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
@@ -28,7 +29,10 @@ def _changes(count: int) -> list[Change]:
     draw = random.Random(7)
     sizes = (0, 1, 255, 256, 3000)
     return [
-        (b"key%06d" % number, draw.randbytes(draw.choice(sizes)) if number % 5 else None)
+        (
+            b"key%06d" % number + b"-" * (number % 3 * 5),
+            draw.randbytes(draw.choice(sizes)) if number % 5 else None,
+        )
         for number in range(count)
     ]
 
@@ -76,6 +80,19 @@ def test_files_have_the_properties_that_their_records_give(tmp_path: Path) -> No
     assert found["tikv.num_deletes"] == (100).to_bytes(8, "big")
 
 
+def test_sparse_changes_do_not_keep_their_batches_alive(tmp_path: Path) -> None:
+    buffers = []
+
+    def batches():
+        for number in range(20):
+            batch = PairBatch.of([Version(b"%02d-%d" % (number, n), bytes(300)) for n in range(9)])
+            buffers.append(weakref.ref(batch.values.data))
+            yield batch.slice(0, 1)
+        assert sum(each() is not None for each in buffers) <= 2
+
+    assert len(list(write_records(batches(), _TS, tmp_path))) == 1
+
+
 def test_empty_input_creates_no_file(tmp_path: Path) -> None:
     assert list(write_records([], _TS, tmp_path)) == []
     only_delete = list(write_records(_batches([(b"a", None)]), _TS, tmp_path))
@@ -86,7 +103,7 @@ def test_ingested_files_override_the_existing_data(tmp_path: Path) -> None:
     changes = _changes(300)
     with Cluster(tmp_path, bounds=[b"key000100", b"key000200"]) as cluster:
         cluster.commit(b"key000000", 1, 2, b"to be deleted")
-        cluster.commit(b"key000001", 1, 2, b"to be replaced")
+        cluster.commit(changes[1][0], 1, 2, b"to be replaced")
         before = cluster.now()
         with PdClient(cluster.pd_address) as pd:
             stores = StoreClient(pd)
@@ -94,4 +111,4 @@ def test_ingested_files_override_the_existing_data(tmp_path: Path) -> None:
             for files in write_records(_batches(changes), pd.tso(), tmp_path):
                 loader.load_all(files)
         assert cluster.contents() == {key: value for key, value in changes if value is not None}
-        assert set(cluster.contents(before)) == {b"key000000", b"key000001"}
+        assert set(cluster.contents(before)) == {b"key000000", changes[1][0]}
