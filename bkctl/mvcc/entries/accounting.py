@@ -98,10 +98,10 @@ class Accounting:
         # With the same markers in all keys, their OR is valid only if each of them is.
         if (in_any != in_all)[_WORD::_GROUP].any():
             return False
-        one = ByteStrings.of([in_any.tobytes()])
-        if _not_memcomparable(one, one.rows()).any():
-            return False
-        size = int(raw_key_lengths(one)[0])
+        try:
+            size = len(decode(in_any.tobytes()))
+        except CorruptionError:
+            return False  # the caller names the malformed key
         if values.width is None or values.width > _MAX_ALIKE_VALUE:
             self._add(_raw_words(rows), np.full(len(keys), size), values)
             return True
