@@ -30,4 +30,9 @@ class ReadAhead:
         elif offset + length > end:
             self._start, self._buffer = offset, self._buffer[offset - self._start :]
             self._buffer += self._reader.read_at(end, max(offset + length - end, _AHEAD))
-        return self._buffer[offset - self._start : offset - self._start + length]
+        data = self._buffer[offset - self._start : offset - self._start + length]
+        # Drop the consumed bytes of a large read, except its end, which the next read may overlap.
+        if len(data) > _AHEAD:
+            start = offset + len(data) - _AHEAD
+            self._start, self._buffer = start, self._buffer[start - self._start :]
+        return data

@@ -50,7 +50,7 @@ def unmatched_values(
                 return _KeyStream(iter(()))
             stored = opened.enter_context(backup_dir.open_file(file.name))
             reader = plain_reader(stored, file, cipher)
-            return _KeyStream(_key_chunks(partial(SstReader, reader, file.name), pick))
+            return _KeyStream(_key_batches(partial(SstReader, reader, file.name), pick))
 
         differences = _differences(
             stream(write_file, long_value_keys), stream(default_file, lambda keys, values: keys)
@@ -95,7 +95,7 @@ class _Gap(Struct, frozen=True):
         return begins and (self.up_to is None or user_key + bytes(TS_SIZE) <= self.up_to)
 
 
-_Chunk = tuple[Sequence[bytes], _Gap | None]
+_Batch = tuple[Sequence[bytes], _Gap | None]
 
 
 class _KeyStream:
@@ -105,8 +105,8 @@ class _KeyStream:
     that was not found could have been in a skipped block.
     """
 
-    def __init__(self, chunks: Iterator[_Chunk]) -> None:
-        self._chunks = chunks
+    def __init__(self, batches: Iterator[_Batch]) -> None:
+        self._batches = batches
         self._keys: Iterator[bytes] = iter(())
         self._gaps: list[_Gap] = []
         self.head: bytes | None = None
@@ -118,10 +118,10 @@ class _KeyStream:
             self._gaps = []
         self.head = next(self._keys, None)
         while self.head is None:
-            chunk = next(self._chunks, None)
-            if chunk is None:
+            batch = next(self._batches, None)
+            if batch is None:
                 return
-            keys, gap = chunk
+            keys, gap = batch
             if gap is not None:
                 self._gaps.append(gap)
             self._keys = iter(keys)
@@ -132,7 +132,7 @@ class _KeyStream:
         return any(gap.may_hold(default_key) for gap in self._gaps)
 
 
-def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chunk]:
+def _key_batches(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Batch]:
     """Read an SST file, and yield (keys, gap) for each readable data block.
 
     `keys` is the result of `pick(block_keys, block_values)`. `gap` is normally None. If corrupt

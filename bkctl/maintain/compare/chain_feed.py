@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
-from bkctl.maintain.compare.chunks import NO_RECORDS, Chunk, sort_keys
+from bkctl.maintain.compare.batches import NO_RECORDS, Batch, sort_keys
 from bkctl.maintain.compare.feeds import Feed, common_bound, steps
 from bkctl.mvcc.format.keys import TS_SIZE
 
@@ -33,22 +33,22 @@ class ChainFeed:
 
     def __init__(
         self,
-        records: Sequence[Iterator[Chunk]],
-        long_values: Sequence[Iterator[Chunk]],
+        records: Sequence[Iterator[Batch]],
+        long_values: Sequence[Iterator[Batch]],
         suffix: int,
-        shows: Callable[[ByteStrings], Mask],
+        is_visible: Callable[[ByteStrings], Mask],
     ) -> None:
         """Merge the record streams of several backups into one sorted stream.
 
         - `records`: one stream of write CF or RawKV records per backup, oldest backup first.
         - `long_values`: one stream of default CF values per backup.
         - `suffix`: the length of the timestamp at the end of each key.
-        - `shows`: returns a mask of the visible records, that is, those not deleted or expired.
+        - `is_visible`: returns a mask of the records that are not deleted or expired.
         """
         # Newest first, so that a key's newest record is also its first one after sorting.
-        self._layers = [Feed(chunks, suffix) for chunks in reversed(records)]
-        self._long_layers = [Feed(chunks, TS_SIZE) for chunks in reversed(long_values)]
-        self.suffix, self._shows = suffix, shows
+        self._layers = [Feed(batches, suffix) for batches in reversed(records)]
+        self._long_layers = [Feed(batches, TS_SIZE) for batches in reversed(long_values)]
+        self.suffix, self._is_visible = suffix, is_visible
         # The records that were taken last, including deletes, and the layer of each.
         self._taken, self._user_keys = NO_RECORDS, NO_RECORDS.keys
         self._sources: I64 = np.empty(0, np.int64)
@@ -57,17 +57,17 @@ class ChainFeed:
         """Return the user key up to which all backups are buffered, or None at their end."""
         return common_bound(self._layers)
 
-    def take(self, user_key: bytes) -> Chunk:
+    def take(self, user_key: bytes) -> Batch:
         """Remove the buffered records up to `user_key`, and return those not deleted or expired."""
-        chunks = [layer.take(user_key) for layer in self._layers]
-        taken, sources = _joined(chunks)
+        batches = [layer.take(user_key) for layer in self._layers]
+        taken, sources = _joined(batches)
         if len(taken) and sources[0] != sources[-1]:
             order, is_first = sort_keys(taken.keys.trimmed(0, self.suffix))
             newest = order[_have_source_of_first(sources[order], is_first)]
             taken, sources = taken.take(newest), sources[newest]
         self._taken, self._sources = taken, sources
         self._user_keys = taken.keys.trimmed(0, self.suffix)
-        visible = self._shows(taken.values)
+        visible = self._is_visible(taken.values)
         return taken if visible.all() else taken.take(visible)
 
     def newest(self, user_key: bytes) -> Record | None:
@@ -80,15 +80,15 @@ class ChainFeed:
             return None
         return self._taken.keys[row], self._taken.values[row]
 
-    def long_values(self, user_key: bytes) -> Iterator[Chunk]:
+    def long_values(self, user_key: bytes) -> Iterator[Batch]:
         """Yield the default CF values up to `user_key`, except those of superseded records.
 
         Call `take(user_key)` first. Values of keys without any write record are included.
         """
-        for chunks in steps(self._long_layers, user_key):
-            values, sources = _joined(chunks)
+        for batches in steps(self._long_layers, user_key):
+            values, sources = _joined(batches)
             keys = values.keys.trimmed(0, TS_SIZE)
-            ends = [each.keys[row][:-TS_SIZE] for each in chunks if each for row in (0, -1)]
+            ends = [each.keys[row][:-TS_SIZE] for each in batches if each for row in (0, -1)]
             first = bisect_left(self._user_keys, min(ends))
             stop = bisect_right(self._user_keys, max(ends))
             sources = np.concatenate((self._sources[first:stop], sources))
@@ -105,10 +105,10 @@ class ChainFeed:
             yield values.take(order[is_value & is_current] - len(writes))
 
 
-def _joined(chunks: Sequence[Chunk]) -> tuple[Chunk, I64]:
-    """Concatenate chunks, and also return the index of the chunk that each record came from."""
-    sources = np.repeat(np.arange(len(chunks)), [len(chunk) for chunk in chunks])
-    return Chunk.joined(chunks) if len(sources) else NO_RECORDS, sources
+def _joined(batches: Sequence[Batch]) -> tuple[Batch, I64]:
+    """Concatenate batches, and also return the index of the batch that each record came from."""
+    sources = np.repeat(np.arange(len(batches)), [len(batch) for batch in batches])
+    return Batch.joined(batches) if len(sources) else NO_RECORDS, sources
 
 
 def _have_source_of_first(sources: I64, is_first: Mask) -> Mask:

@@ -1,6 +1,6 @@
 """Compare a key range of one backup with a store, record by record.
 
-Both sides are read in key order, in chunks, and compared up to the last key that both have reached.
+Both sides are read in sorted batches, and compared up to the last key that both have reached.
 Records are equal if a reader sees the same data: the store may have added an overlapped-rollback
 flag or a GC fence to a record since the backup.
 """
@@ -28,8 +28,8 @@ from bkctl.maintain.compare.feeds import (
     Feed,
     StoreFeed,
     common_bound,
-    file_chunks,
-    raw_chunks,
+    file_batches,
+    raw_batches,
     steps,
 )
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
@@ -76,7 +76,7 @@ def compare_segment(
     first: list[KeyDifference] = []
     with contextlib.ExitStack() as opened:
         files = {
-            file.cf: file_chunks(file, backup_dir, bounds, snapshot.suffix, opened, cipher)
+            file.cf: file_batches(file, backup_dir, bounds, snapshot.suffix, opened, cipher)
             for file in segment.files
         }
         if snapshot.is_raw:
@@ -136,7 +136,7 @@ def differing_keys(
     if not snapshot.is_raw:
         store = StoreFeed(database, lower, upper, snapshot)
         return _compare_txn(store, backup, advance)
-    pairs = Feed(raw_chunks(database, snapshot, lower, upper), backup.suffix)
+    pairs = Feed(raw_batches(database, snapshot, lower, upper), backup.suffix)
     return _compare_raw(pairs, backup, advance)
 
 
@@ -160,5 +160,5 @@ def _compare_txn(store: StoreFeed, backup: BackupRecords, advance: Advance) -> F
                 found.setdefault(user_key, what)
             advance(0, int(values.values.lengths.sum()))
         yield from sorted(found.items())
-    for chunk in backup.long_values(b"\xff"):
-        yield from ((key[:-TS_SIZE], NOT_IN_STORE) for key in chunk.keys.tolist())
+    for batch in backup.long_values(b"\xff"):
+        yield from ((key[:-TS_SIZE], NOT_IN_STORE) for key in batch.keys.tolist())

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import DEFAULT, WRITE, Advance, Finding
+from bkctl.maintain.compare.batches import Batch
 from bkctl.maintain.compare.causes import DifferenceCause
 from bkctl.maintain.compare.chain_feed import ChainFeed, Record
-from bkctl.maintain.compare.chunks import Chunk
 from bkctl.maintain.compare.compare_backup import (
     Comparison,
     data_bounds,
@@ -24,7 +24,7 @@ from bkctl.maintain.compare.compare_backup import (
 )
 from bkctl.maintain.compare.difference_counts import DifferenceCounter, KeyDifference
 from bkctl.maintain.compare.differences import NOT_IN_STORE
-from bkctl.maintain.compare.feeds import BackupDamagedError, file_chunks
+from bkctl.maintain.compare.feeds import BackupDamagedError, file_batches
 from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
 from bkctl.maintain.compare.visibility import visible_records
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
@@ -39,7 +39,7 @@ from bkctl.store.scan.batch_scan import ColumnScan
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-# The incremental backups of a chain share this budget for their chunks in a column family.
+# The incremental backups of a chain share this budget for their batches in a column family.
 _INCREMENTAL_BYTES = 16 << 20
 
 OpenBackup = Callable[[str], BackupDir]
@@ -97,27 +97,27 @@ class _Layers:
         self._open, self._bounds, self._cipher = open_backup, bounds, cipher
         self._chain, self._suffix = chain, suffix
 
-    def read(self, family: str) -> list[Iterator[Chunk]]:
+    def read(self, family: str) -> list[Iterator[Batch]]:
         """Return a list with one iterator per backup, each over its records in the CF `family`."""
         return [self._read(layer, family) for layer in self._chain.layers]
 
-    def _read(self, layer: Layer, family: str) -> Iterator[Chunk]:
+    def _read(self, layer: Layer, family: str) -> Iterator[Batch]:
         backup_dir, layers = self._open(layer.backup), self._chain.layers
         share = min(BATCH_BYTES, _INCREMENTAL_BYTES // len(layers))
-        chunk_bytes = BATCH_BYTES if layer is layers[0] else share
+        batch_bytes = BATCH_BYTES if layer is layers[0] else share
         for file in layer.files:
             if file.cf != family:
                 continue
             try:
                 with contextlib.ExitStack() as opened:
-                    yield from file_chunks(
+                    yield from file_batches(
                         file,
                         backup_dir,
                         self._bounds,
                         self._suffix,
                         opened,
                         self._cipher,
-                        chunk_bytes,
+                        batch_bytes,
                     )
             except BackupDamagedError as e:
                 if layer.backup == self._chain.newest:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from bkctl.errors import CorruptionError
-from bkctl.maintain.compare.chunks import Chunk, without_identical
+from bkctl.maintain.compare.batches import Batch, without_identical
 from bkctl.mvcc.format.write import parse_write
 
 NOT_IN_BACKUP = "missing in the backup"
@@ -37,7 +37,7 @@ def is_same_record(one: bytes, other: bytes) -> bool:
     )
 
 
-def merge_records(ours: Chunk, theirs: Chunk, suffix: int, is_same: _Same = _identical) -> Found:
+def merge_records(ours: Batch, theirs: Batch, suffix: int, is_same: _Same = _identical) -> Found:
     """Compare the sorted records of a store (`ours`) with those of a backup (`theirs`).
 
     Yield (user key, description) for each key that differs, in key order. `suffix` is the length of
@@ -64,7 +64,7 @@ class _Record(NamedTuple):
     value: bytes
 
 
-def _records(chunk: Chunk, suffix: int) -> Iterator[_Record]:
-    for key, value in zip(chunk.keys.tolist(), chunk.values.tolist(), strict=True):
+def _records(batch: Batch, suffix: int) -> Iterator[_Record]:
+    for key, value in zip(batch.keys.tolist(), batch.values.tolist(), strict=True):
         end = len(key) - suffix
         yield _Record(key[:end], key[end:], value)

@@ -1,4 +1,4 @@
-"""Stream the records of a store or a backup in key order, in chunks, for comparison."""
+"""Stream the records of a store or a backup in key order, in batches, for comparison."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Finding
 from bkctl.maintain.check.read_ahead import ReadAhead
-from bkctl.maintain.compare.chunks import NO_RECORDS, Chunk
+from bkctl.maintain.compare.batches import NO_RECORDS, Batch
 from bkctl.maintain.compare.segments import SnapshotSpec
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks
@@ -46,14 +46,14 @@ class Records(Protocol):
     def buffered_up_to(self) -> bytes | None:
         """Refill the buffer if it is empty; return its last user key, or None at the end."""
 
-    def take(self, user_key: bytes) -> Chunk:
+    def take(self, user_key: bytes) -> Batch:
         """Remove and return the buffered records up to and including `user_key`."""
 
 
 class BackupRecords(Records, Protocol):
     """The records of a backup or a chain: RawKV data, or write records and their values."""
 
-    def long_values(self, user_key: bytes) -> Iterator[Chunk]:
+    def long_values(self, user_key: bytes) -> Iterator[Batch]:
         """Yield the default CF values for all keys up to and including `user_key`.
 
         Call `take(user_key)` first, to read the write CF records that refer to these values.
@@ -61,22 +61,22 @@ class BackupRecords(Records, Protocol):
 
 
 class Feed(Records):
-    """The records of a sequence of chunks."""
+    """The records of a sequence of batches."""
 
-    def __init__(self, chunks: Iterable[Chunk], suffix: int) -> None:
-        self._chunks = iter(chunks)
+    def __init__(self, batches: Iterable[Batch], suffix: int) -> None:
+        self._batches = iter(batches)
         self.suffix = suffix
         self._buffer = NO_RECORDS
 
     def buffered_up_to(self) -> bytes | None:
         while not self._buffer:
-            chunk = next(self._chunks, None)
-            if chunk is None:
+            batch = next(self._batches, None)
+            if batch is None:
                 return None
-            self._buffer = chunk
+            self._buffer = batch
         return _user_key(self._buffer.keys[-1], self.suffix)
 
-    def take(self, user_key: bytes) -> Chunk:
+    def take(self, user_key: bytes) -> Batch:
         buffer = self._buffer
         count = bisect_right(buffer.keys, user_key + b"\xff" * self.suffix)
         self._buffer = buffer.slice(count, len(buffer)) if count < len(buffer) else NO_RECORDS
@@ -91,13 +91,13 @@ class BackupFeed(Feed, BackupRecords):
     """The records of a single backup in one key range."""
 
     def __init__(
-        self, records: Iterable[Chunk], suffix: int, long_values: Iterable[Chunk] = ()
+        self, records: Iterable[Batch], suffix: int, long_values: Iterable[Batch] = ()
     ) -> None:
         super().__init__(records, suffix)
         self._long_values = Feed(long_values, TS_SIZE)
 
-    def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        return (chunk for (chunk,) in steps([self._long_values], user_key))
+    def long_values(self, user_key: bytes) -> Iterator[Batch]:
+        return (batch for (batch,) in steps([self._long_values], user_key))
 
 
 class StoreFeed(Feed):
@@ -116,13 +116,13 @@ class StoreFeed(Feed):
         self._default_keys = NO_RECORDS.keys
         super().__init__(self._scan(), TS_SIZE)
 
-    def _scan(self) -> Iterator[Chunk]:
+    def _scan(self) -> Iterator[Batch]:
         for read in self._scanner.reads():
             if (segment := self._scanner.picker.pick(*read)) is not None:
                 self._default_keys = segment.default_keys
-                yield Chunk(segment.keys, segment.values)
+                yield Batch(segment.keys, segment.values)
 
-    def long_values(self, user_key: bytes) -> Iterator[Chunk]:
+    def long_values(self, user_key: bytes) -> Iterator[Batch]:
         """Yield the store's default CF values for all keys up to and including `user_key`.
 
         Call this after each `take(user_key)`, which returns the records that refer to the values.
@@ -130,29 +130,29 @@ class StoreFeed(Feed):
         keys = self._default_keys
         count = bisect_right(keys, user_key + b"\xff" * TS_SIZE)
         self._default_keys = keys.slice(count, len(keys))
-        return starmap(Chunk, self._scanner.long_values.fetch(keys.slice(0, count)))
+        return starmap(Batch, self._scanner.long_values.fetch(keys.slice(0, count)))
 
 
-def raw_chunks(
+def raw_batches(
     database: Database, snapshot: SnapshotSpec, lower: bytes, upper: bytes
-) -> Iterator[Chunk]:
-    """Yield chunks of the store's visible RawKV data in `[lower, upper)`."""
+) -> Iterator[Batch]:
+    """Yield batches of the store's visible RawKV data in `[lower, upper)`."""
     layout = RawLayout(snapshot.api_version, snapshot.start_ts, snapshot.end_ts)
     scanner = RawScanner(database, snapshot.family, lower, upper, layout)
     while (batch := scanner.scan_batch()) is not None:
-        yield Chunk(*batch)
+        yield Batch(*batch)
 
 
-def file_chunks(
+def file_batches(
     file: BackupFile,
     backup_dir: BackupDir,
     bounds: tuple[bytes, bytes],
     suffix: int,
     opened: contextlib.ExitStack,
     cipher: Cipher | None,
-    chunk_bytes: int = BATCH_BYTES,
-) -> Iterator[Chunk]:
-    """Yield chunks of a backup file's records in the key range `bounds`, opening it on first use.
+    batch_bytes: int = BATCH_BYTES,
+) -> Iterator[Batch]:
+    """Yield batches of a backup file's records in the key range `bounds`, opening it on first use.
 
     `suffix` is the length of the timestamp at the end of each key. Raise BackupDamagedError if the
     file is missing or corrupt.
@@ -163,13 +163,13 @@ def file_chunks(
     try:
         stored = opened.enter_context(backup_dir.open_file(file.name))
         sst = SstReader(ReadAhead(plain_reader(stored, file, cipher)), file.name)
-        for records in validated_records(sst, *bounds, chunk_bytes):
+        for records in validated_records(sst, *bounds, batch_bytes):
             keys = records.keys
             if keys.lengths[row := int(keys.lengths.argmin())] < suffix:
                 what = f"stored key {keys[row].hex().upper()} is too short to hold a timestamp"
                 raise BackupDamagedError(Finding(file.name, records.offset_of(row), what))
             start, stop = (bisect_left(keys, bound) for bound in bounds)
-            yield Chunk(keys, records.values).slice(start, stop)
+            yield Batch(keys, records.values).slice(start, stop)
     except NotFoundError:
         raise BackupDamagedError(Finding(file.name, None, "is missing")) from None
     except CorruptionError as e:
@@ -190,13 +190,13 @@ def common_bound(feeds: Iterable[Records]) -> bytes | None:
     return min((key for key in reached if key is not None), default=None)
 
 
-def steps(feeds: Sequence[Records], user_key: bytes | None = None) -> Iterator[list[Chunk]]:
+def steps(feeds: Sequence[Records], user_key: bytes | None = None) -> Iterator[list[Batch]]:
     """Read sorted streams side by side, to their end or up to and including `user_key`.
 
-    Each item has one chunk per stream. The chunks cover the same key range, and not all are empty.
+    Each item has one batch per stream. The batches cover the same key range, and not all are empty.
     """
     while (bound := common_bound(feeds)) is not None:
-        chunks = [feed.take(bound if user_key is None else min(bound, user_key)) for feed in feeds]
-        if not any(chunks):
+        batches = [feed.take(bound if user_key is None else min(bound, user_key)) for feed in feeds]
+        if not any(batches):
             return
-        yield chunks
+        yield batches

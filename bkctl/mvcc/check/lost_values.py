@@ -182,7 +182,7 @@ class _Values:
     def __init__(self, database: Database, upper: bytes, gone: Sequence[Interval]) -> None:
         self._database, self._upper, self._gone = database, upper, gone
         self._scan: ColumnScan | None = None
-        # The last chunk that was read: its last key, the row of each key, and its content.
+        # The last batch that was read: its last key, the row of each key, and its content.
         self._last = b""
         self._places: dict[bytes, int] = {}
         self._keys, self._stored = ByteStrings.of(()), StoredValues(ByteStrings.of(()))

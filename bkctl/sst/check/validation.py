@@ -23,6 +23,7 @@ from operator import lt
 import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.string_assembly import concatenated
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.blocks import KIND_VALUE, TRAILER_SIZE, kind_name
@@ -37,8 +38,10 @@ from bkctl.sst.read.reader import INDEX, PROPERTIES, SstReader
 BATCH_BYTES = 2 << 20
 _BLOCKS_AT_A_TIME = 256
 _FIRST_BLOCKS = 8
-# Without prefix compression, a batch's keys may take about this many times the size of its blocks.
-_KEY_EXPANSION = 4
+# The limit on the size of a batch's decoded keys, as a multiple of the requested batch size.
+_MAX_KEY_EXPANSION = 4
+# Keys are repacked if padding them to the longest one multiplies their size by more than this.
+_MAX_PADDING = 2
 # Up to this many stored bytes, checking record by record is faster than vectorized checking.
 _SMALL_GROUP = 4 << 10
 _KIND_MASK = np.uint64(0xFF)
@@ -123,15 +126,18 @@ def validated_records(
     """Validate and yield the records of the data blocks that may hold keys in `[lower, upper)`.
 
     A batch has about `batch_bytes` uncompressed bytes. Raise CorruptionError at the first problem
-    in these blocks or in the file's metadata.
+    in these blocks, in the block after them, or in the file's metadata.
     """
     check = SstCheck(sst, FirstDamage(sst.name))
 
     def overlapping() -> Iterator[IndexEntry]:
-        for entry in check.index():
+        entries = check.index()
+        for entry in entries:
             if entry.separator >= lower:
                 yield entry
             if entry.separator >= upper:
+                # Only the next block's keys can show that this separator is too high.
+                yield from islice(entries, 1)
                 return
 
     sst.check_values_only()
@@ -349,22 +355,24 @@ class SstCheck:
         """
         remaining = iter(entries)
         group: list[IndexEntry] = []
-        expected = _FIRST_BLOCKS
+        blocks_to_read = _FIRST_BLOCKS
         while group := [*group, *islice(remaining, _BLOCKS_AT_A_TIME - len(group))]:
             is_small = group[-1].handle.end - group[0].handle.offset <= _SMALL_GROUP
-            if not is_small and (records := self._check_columns(group[:expected], batch_bytes)):
+            tried = group[:blocks_to_read]
+            if not is_small and (records := self._check_columns(tried, batch_bytes)):
                 count = len(records.offsets)
                 # Blocks that are read but do not fit in the batch have to be read again.
-                expected = count + 1 if count < expected else 2 * count
-                key_bytes = len(records.keys.data)
-                expected = min(
-                    expected, count * _KEY_EXPANSION * batch_bytes // (key_bytes + 1) + 1
-                )
+                blocks_to_read = count + 1 if count < blocks_to_read else 2 * count
+                fitting = count * _MAX_KEY_EXPANSION * batch_bytes // _padded_size(records.keys)
+                blocks_to_read = min(blocks_to_read, fitting + 1)
                 yield records
                 del records  # free them before the next blocks are read
+            elif not is_small and len(tried) > 1:
+                blocks_to_read = len(tried) // 2
+                continue
             else:
-                count = len(group)
-                yield from filter(None, map(self._check_block, group))
+                count = len(group) if is_small else 1
+                yield from filter(None, map(self._check_block, group[:count]))
             self._advance(group[count - 1].handle.end - group[0].handle.offset)
             del group[:count]
 
@@ -374,7 +382,7 @@ class SstCheck:
         """Quickly validate the first data blocks listed in `entries`, about `batch_bytes` in total.
 
         Return their records, or None if the blocks are corrupt or unusual (for example, have very
-        long keys). The caller then checks one block at a time to locate the problem.
+        long keys). The caller then retries with fewer blocks to locate the problem.
         """
         try:
             blocks = self._sst.read_blocks([entry.handle for entry in entries], batch_bytes)
@@ -384,7 +392,7 @@ class SstCheck:
         if not _is_usual(columns):
             return None
         bounds = [0, *accumulate(row_counts(columns, blocks).tolist())]
-        keys, values = columns.keys, columns.values
+        keys, values = _without_excess_padding(columns.keys), columns.values
         self._count(len(columns), int(keys.lengths.sum()), int(values.lengths.sum()))
         for entry, (start, stop) in zip(entries, pairwise(bounds), strict=False):
             self._check_order(
@@ -468,6 +476,19 @@ class SstCheck:
                     f"value in the file is {found}"
                 )
                 self._damages.add(self._sst.footer.offset, what)
+
+
+def _padded_size(keys: ByteStrings) -> int:
+    """Return the size of the buffer into which `keys` and their trailers are decoded."""
+    return len(keys) * (int(keys.lengths.max()) + TRAILER_SIZE)
+
+
+def _without_excess_padding(keys: ByteStrings) -> ByteStrings:
+    if len(keys.data) <= _MAX_PADDING * (int(keys.lengths.sum()) + TRAILER_SIZE * len(keys)):
+        return keys
+    packed = concatenated(keys)
+    packed.common = keys.common
+    return packed
 
 
 def _is_usual(columns: Columns) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from pathlib import Path
 
 from bkctl.maintain.check.read_ahead import ReadAhead
@@ -20,6 +21,17 @@ def test_any_sequence_of_reads_returns_the_files_bytes() -> None:
         assert reader.read_at(offset, length) == content[offset : offset + length]
         anywhere = rng.randrange(len(content) + 10)
         offset = rng.choice((offset + length, offset + length // 2, anywhere))
+
+
+def test_a_large_block_is_not_kept_after_it_is_read() -> None:
+    reader = ReadAhead(BytesReader(bytes(20 << 20)))
+    tracemalloc.start()
+    try:
+        for offset in (0, 8 << 20, 1):
+            reader.read_at(offset, 8 << 20)
+            assert tracemalloc.get_traced_memory()[0] < 2 << 20
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_well_compressed_file_is_read_once_in_large_requests(tmp_path: Path) -> None:

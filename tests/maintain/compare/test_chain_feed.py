@@ -8,21 +8,21 @@ from functools import partial
 
 import pytest
 
+from bkctl.maintain.compare.batches import Batch
 from bkctl.maintain.compare.chain_feed import ChainFeed
-from bkctl.maintain.compare.chunks import Chunk
 from bkctl.maintain.compare.segments import SnapshotSpec
 from bkctl.maintain.compare.visibility import visible_records
 from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
-from tests.maintain.compare.test_chunks import Record, chunk_of, records_of
+from tests.maintain.compare.test_batches import Record, batch_of, records_of
 from tests.support.soak import rounds
 
-SHOWS = partial(visible_records, SnapshotSpec(0, 100, is_raw=False))
+IS_VISIBLE = partial(visible_records, SnapshotSpec(0, 100, is_raw=False))
 
 
-def in_chunks(records: list[Record], rng: random.Random) -> Iterator[Chunk]:
+def in_batches(records: list[Record], rng: random.Random) -> Iterator[Batch]:
     while records:
         count = rng.choice((0, 1, 4, 50))
-        yield chunk_of(records[:count])
+        yield batch_of(records[:count])
         records = records[count:]
 
 
@@ -52,10 +52,10 @@ def test_the_newest_backup_of_each_key_supplies_its_record_and_value(seed: int) 
         defaults[-1] = sorted([*defaults[-1], stray])
         long_values[stray[0]] = stray
     feed = ChainFeed(
-        [in_chunks(each, rng) for each in writes],
-        [in_chunks(each, rng) for each in defaults],
+        [in_batches(each, rng) for each in writes],
+        [in_batches(each, rng) for each in defaults],
         TS_SIZE,
-        SHOWS,
+        IS_VISIBLE,
     )
     records: list[Record] = []
     values: list[Record] = []

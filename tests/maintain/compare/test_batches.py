@@ -9,22 +9,22 @@ from collections.abc import Iterable
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.maintain.compare.chunks import Chunk, sort_keys, unequal, without_identical
+from bkctl.maintain.compare.batches import Batch, sort_keys, unequal, without_identical
 from tests.support.soak import rounds
 
 Record = tuple[bytes, bytes]
 
 
-def chunk_of(records: Iterable[Record]) -> Chunk:
+def batch_of(records: Iterable[Record]) -> Batch:
     pairs = list(records)
-    return Chunk(*(ByteStrings.of([pair[side] for pair in pairs]) for side in (0, 1)))
+    return Batch(*(ByteStrings.of([pair[side] for pair in pairs]) for side in (0, 1)))
 
 
-def records_of(*chunks: Chunk) -> list[Record]:
+def records_of(*batches: Batch) -> list[Record]:
     return [
         record
-        for chunk in chunks
-        for record in zip(chunk.keys.tolist(), chunk.values.tolist(), strict=True)
+        for batch in batches
+        for record in zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
     ]
 
 
@@ -64,7 +64,7 @@ def test_a_difference_in_any_byte_or_in_the_length_is_found(lengths: Iterable[in
             pairs.append((value, value[:at] + bytes([value[at] ^ 1]) + value[at + 1 :]))
     rng.shuffle(pairs)
     for cases in (pairs, [*pairs, (b"a", b"a\0"), (b"\0", b"")]):
-        both = chunk_of(cases)
+        both = batch_of(cases)
         assert unequal(both.keys, both.values).tolist() == [one != other for one, other in cases]
 
 
@@ -76,6 +76,6 @@ def test_exactly_the_identical_records_are_removed(seed: int) -> None:
         [(key, rng.choice((b"", b"v", b"w"))) for key in keys if rng.random() < share]
         for _ in range(2)
     )
-    rest, other_rest = without_identical(chunk_of(ours), chunk_of(theirs))
+    rest, other_rest = without_identical(batch_of(ours), batch_of(theirs))
     assert records_of(rest) == sorted(set(ours) - set(theirs))
     assert records_of(other_rest) == sorted(set(theirs) - set(ours))

@@ -14,37 +14,37 @@ _MAX_PADDING = 8
 _LENGTH_SIZE = 4
 
 
-class Chunk(Struct, frozen=True):
+class Batch(Struct, frozen=True):
     """A batch of records in key order."""
 
     keys: ByteStrings
     values: ByteStrings
 
     @classmethod
-    def joined(cls, chunks: Sequence[Chunk]) -> Chunk:
-        """Concatenate chunks without sorting them; at least one must have records."""
+    def joined(cls, batches: Sequence[Batch]) -> Batch:
+        """Concatenate batches without sorting them; at least one must have records."""
         return cls(
-            ByteStrings.joined([chunk.keys for chunk in chunks if chunk]),
-            ByteStrings.joined([chunk.values for chunk in chunks if chunk]),
+            ByteStrings.joined([batch.keys for batch in batches if batch]),
+            ByteStrings.joined([batch.values for batch in batches if batch]),
         )
 
     def __len__(self) -> int:
         return len(self.keys)
 
-    def slice(self, start: int, stop: int) -> Chunk:
+    def slice(self, start: int, stop: int) -> Batch:
         """Return the records at positions `[start, stop)`."""
-        return Chunk(self.keys.slice(start, stop), self.values.slice(start, stop))
+        return Batch(self.keys.slice(start, stop), self.values.slice(start, stop))
 
-    def take(self, index: I64 | Mask) -> Chunk:
+    def take(self, index: I64 | Mask) -> Batch:
         """Return the records that `index` selects."""
-        return Chunk(self.keys.take(index), self.values.take(index))
+        return Batch(self.keys.take(index), self.values.take(index))
 
     def size(self) -> int:
         """Return the total length of the keys and values."""
         return int(self.keys.lengths.sum()) + int(self.values.lengths.sum())
 
 
-NO_RECORDS = Chunk(ByteStrings.of(()), ByteStrings.of(()))
+NO_RECORDS = Batch(ByteStrings.of(()), ByteStrings.of(()))
 
 
 def sort_keys(keys: ByteStrings) -> tuple[I64, Mask]:
@@ -96,8 +96,8 @@ def unequal(ours: ByteStrings, theirs: ByteStrings) -> Mask:
     return differs
 
 
-def without_identical(ours: Chunk, theirs: Chunk) -> tuple[Chunk, Chunk]:
-    """Remove the records that both chunks have, byte for byte, and return the rest of each."""
+def without_identical(ours: Batch, theirs: Batch) -> tuple[Batch, Batch]:
+    """Remove the records that both batches have, byte for byte, and return the rest of each."""
     if not ours or not theirs:
         return ours, theirs
     count = len(ours)
