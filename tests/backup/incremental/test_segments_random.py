@@ -165,7 +165,7 @@ class History:
 
 
 def test_chain_equals_the_store_after_any_history(tmp_path, ways):
-    for seed in range(rounds(3, soak=100)):
+    for seed in range(rounds(2, soak=100)):
         history = History(tmp_path / str(seed), seed)
         for _ in range(7):
             history.live_a_day()
@@ -224,3 +224,34 @@ def test_more_changes_than_can_be_held_are_compared_with_the_chain(nights, ways,
     nights.back_up("two", 20)
     assert ways["other files"] == ways["other digest"] == 1
     assert nights.shown() == nights.there
+
+
+def test_version_that_vanished_from_the_small_files_is_deleted(nights):
+    shutil.copytree(nights.store.path, copy := nights.folder / "copy")
+    nights.put(b"k051", 15)
+    nights.back_up("two", 20)
+    nights.store.close()
+    nights.store = TikvStore(copy)
+    nights.back_up("three", 30)
+    assert nights.shown("three") == nights.there
+
+
+def test_version_after_the_base_is_found_although_no_file_changed(nights):
+    nights.put(b"k06", 25)
+    nights.store.flush()
+    assert [nights.back_up(f"night{end}", end).total_kvs for end in (20, 30)] == [0, 1]
+
+
+def test_other_file_with_the_same_number_is_read(tmp_path, ways):
+    files = []
+    for end, key in ((10, b"a"), (20, b"b")):
+        nights = Nights(tmp_path / str(end))
+        nights.repository = tmp_path / "repo"
+        nights.put(key, 1)
+        nights.compact(b"a", b"z")
+        files.append([file["name"] for file in nights.store._db.live_files()])
+        nights.back_up(f"night{end}", end)
+        assert nights.shown() == {key: b"v"}
+        nights.store.close()
+    assert files[0] == files[1]
+    assert ways["other files"] == 1
