@@ -36,7 +36,7 @@ from bkctl.store.db.database import Database
 _ANY_TIME = 1
 # GC affects some key ranges of a store and not others, so past successes earn limited credit.
 _MOST_CREDIT = 2
-_CREDIT_WITHOUT_TRYING = 1 / 8
+_CREDIT_WITHOUT_TRYING = 1 / 32
 
 
 class Recorder(Struct):
