@@ -170,7 +170,7 @@ class _Bench:
             paths = ", ".join(str(own.db) for own in stores)
             self._watcher.show_notice(
                 f"measuring only the store{'s' if len(stores) > 1 else ''} {paths}. To measure the "
-                "generated stores too, add --store all"
+                "generated stores too, add --store own,all"
             )
         for subject in [self._subject(own) for own in stores]:
             self._measure(subject, None)

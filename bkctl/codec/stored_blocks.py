@@ -20,7 +20,7 @@ DECOMPRESSED = "decompressed"
 
 
 class StoredBlock(Struct, frozen=True, gc=False):
-    """One data block of an SST file, exactly as it is stored on disk.
+    """One data block of an SST file, as it is stored on disk or decompressed.
 
     A writer can copy these bytes to a new SST file without re-encoding them. They include the
     compression type and the CRC-32C, as in SST format versions 2 to 5.

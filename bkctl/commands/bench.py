@@ -65,7 +65,8 @@ Stores = Annotated[
             "cold-long (the same two, zstd-compressed and without recent writes), versions "
             "(several versions per row), mixed (varying lengths), regions (many small Regions) "
             "and raw (RawKV). The kind 'own' stands for the stores in --db, which are measured "
-            "first. Default: 'own' if --db is set, otherwise all generated stores."
+            "first, and 'all' for all generated stores. Default: 'own' if --db is set, otherwise "
+            "'all'."
         ),
     ),
 ]
@@ -213,7 +214,8 @@ def bench(
         _show(_load(earlier), output, chart, page, as_json=answer.json)
         return
     words = _chosen("--store", store, [*STORES, _OWN]) or ([_OWN] if db else list(STORES))
-    has_own = _OWN in words and (bool(db) or _ALL not in _words(store))
+    # "all" stands for the generated stores only, so that it never reads a production store.
+    has_own = _OWN in (words if store is None else _words(store))
     request = BenchRequest(
         kinds=tuple(kind for kind in KINDS if kind.word in words),
         own=_own_stores(db, region_map, window, raw) if has_own else (),

@@ -234,12 +234,13 @@ def test_named_stores_come_first_and_only_the_first_has_other_commands(
 
 
 @pytest.mark.usefixtures("stub")
-def test_all_stores_include_the_existing_one(
+def test_all_stands_only_for_the_generated_stores(
     run: Callable[..., Outcome], sample_store: SampleStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.bench.stores.KINDS", KINDS[-1:])
-    document = run(*QUICK, "--db", sample_store.path, "--store", "all", "--json").document
-    assert [each["name"] for each in document["stores"]] == ["own store", "raw"]
+    for words, names in (("all", ["raw"]), ("own,all", ["own store", "raw"])):
+        document = run(*QUICK, "--db", sample_store.path, "--store", words, "--json").document
+        assert [each["name"] for each in document["stores"]] == names
 
 
 def test_a_failing_command_is_left_out_with_a_note_that_has_no_path(

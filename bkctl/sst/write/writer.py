@@ -73,7 +73,8 @@ class Compression(Struct, frozen=True):
     def reused_codec(self) -> str:
         """The codec, by RocksDB's name, that a source SST block must have to be copied unchanged.
 
-        It is "" if these settings require every block to be recompressed.
+        Blocks of another codec are then only recompressed. It is "" if these settings require the
+        records of every block to be encoded again.
         """
         return "" if self.recompress or self.level is not None else _ROCKSDB_NAMES[self.codec]
 

@@ -19,7 +19,7 @@ _KIND_MASK = 0xFF
 # Sequence number 0, a value.
 _PLAIN_TRAILER = 1
 # Smaller blocks would compress worse than the blocks that a writer encodes itself.
-_MIN_RECOMPRESSED = 24 << 10
+_MIN_REUSED_BLOCK_SIZE = 24 << 10
 
 
 class UnreadableError(BkctlError):
@@ -133,7 +133,7 @@ def _stored_blocks(
         block = stored[number]
         if not block.codec:
             size, stop = blocks.sizes[number], stops[number]
-            if size < _MIN_RECOMPRESSED:
+            if size < _MIN_REUSED_BLOCK_SIZE:
                 continue
             block = StoredBlock(DECOMPRESSED, buffer, stop - size, stop)
         index.append(number)
