@@ -89,6 +89,8 @@ def run_plan(
         left = subtract_spans(read.ranges, claimed.spans(scope.has_plain_keys))
         read = _with_file_sections(read, job, context)
         ranges = _balance_ranges(left, read, job, context)
+        count = max(len(ranges), len(read.plan.ranges))
+        task = replace(task, most_segments=_most_segments(job, count))
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
             task = replace(task, hidden=hide(lost, scope, job.stores))
@@ -205,15 +207,14 @@ def _build_task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
         has_free_core=request.jobs < cores(),
         bypassed=_bypassed(job),
-        most_segments=_most_segments(job, read),
     )
 
 
-def _most_segments(job: Job, read: ReadPlan) -> int:
-    """Return how many segments a range may have, so that the report's size stays bounded."""
+def _most_segments(job: Job, ranges: int) -> int:
+    """Return how many segments each of `ranges` ranges may have, to bound the report's size."""
     if job.request.cipher is not None:
         return 1  # The report is not encrypted, and would reveal the segments' first keys.
-    return max(1, min(_SEGMENTS_PER_RANGE, _SEGMENTS // max(1, len(read.plan.ranges))))
+    return max(1, min(_SEGMENTS_PER_RANGE, _SEGMENTS // max(1, ranges)))
 
 
 def _bypassed(job: Job) -> tuple[int, ...]:
