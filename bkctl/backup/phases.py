@@ -63,7 +63,10 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import Storage
 
-_SEGMENTS, _SEGMENTS_PER_RANGE = 1 << 15, 256
+# The number of segments that the ranges share, which bounds the report's size.
+_SEGMENTS = 1 << 15
+# The report is not encrypted, and each split of a range adds a user key to it.
+_MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
 
 
 def run_plan(
@@ -89,8 +92,8 @@ def run_plan(
         left = subtract_spans(read.ranges, claimed.spans(scope.has_plain_keys))
         read = _with_file_sections(read, job, context)
         ranges = _balance_ranges(left, read, job, context)
-        count = max(len(ranges), len(read.plan.ranges))
-        task = replace(task, most_segments=_most_segments(job, count))
+        count = max(1, len(ranges), len(read.plan.ranges))
+        task = replace(task, most_segments=max(1, _SEGMENTS // count))
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
             task = replace(task, hidden=hide(lost, scope, job.stores))
@@ -208,13 +211,6 @@ def _build_task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         has_free_core=request.jobs < cores(),
         bypassed=_bypassed(job),
     )
-
-
-def _most_segments(job: Job, ranges: int) -> int:
-    """Return how many segments each of `ranges` ranges may have, to bound the report's size."""
-    if job.request.cipher is not None:
-        return 1  # The report is not encrypted, and would reveal the segments' first keys.
-    return max(1, min(_SEGMENTS_PER_RANGE, _SEGMENTS // max(1, ranges)))
 
 
 def _bypassed(job: Job) -> tuple[int, ...]:
@@ -411,6 +407,8 @@ def _with_file_sections(read: ReadPlan, job: Job, context: RunContext) -> ReadPl
     """Return the plan with the large SST files of local stores divided, for size estimates."""
     if job.base.contents or job.base.sums:
         return read  # The ranges keep the bounds of the base backup's digests.
+    if job.request.cipher is not None:
+        return read  # The report would reveal keys from inside the files.
     reads = list(read.reads)
     for view, each in enumerate(reads):
         if not each.view.place:
@@ -429,14 +427,16 @@ def _balance_ranges(
     by store.
     """
     found: list[BackupRange] = []
-    request = job.request
+    request, piece_size = job.request, job.request.piece_size
+    if request.cipher is not None:
+        piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
     for view, own in enumerate(group_by_store(ranges, len(read.reads))):
         if job.base.contents:
             own = list(cut_by_contents(own, job.base.contents))
         elif job.base.sums:
             own = cut_by_sums(own, job.base.sums)
         reads, jobs = read.reads[view], context.executor.jobs_in(view)
-        parts = balance(own, reads.files, jobs, request.piece_size, reads.blobs)
+        parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
         if request.batch_size is None:
             parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
         found += parts

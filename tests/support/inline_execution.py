@@ -56,7 +56,7 @@ def inline() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.testing, "_get_command", lambda _: group)
         # Small stores are looked at as large ones are.
-        patch.setattr(changed_files, "_WORTH_IT", 0)
+        patch.setattr(changed_files, "_MIN_DESCRIBED_BYTES", 0)
         for own, stand_in in ((Helper, _Helper), (WorkerPool, _Pool), (Threads, _Threads)):
             for name, value in vars(stand_in).items():
                 if callable(value) or isinstance(value, property):

@@ -186,7 +186,7 @@ def _choose_base(
             name, damaged = next(iter(incomplete.items()))
             reason = f"{name} is corrupt: {damaged.remark}"
             continue
-        loaded = load_chain(storage, chain)
+        loaded = load_chain(storage, chain, with_contents=True)
         links, coverage = loaded.links, loaded.coverage
         if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
             has_keys = coverage.complete_keys & KeySet.of([subject.window])
@@ -295,7 +295,10 @@ def find_base_of_window(
 
     if (found := catalog.chains.newest(is_wanted)) is not None:
         chain = catalog.chains.chain_of(found)
-        loaded = load_chain(storage, chain)
+        # The digests of an unencrypted base cannot match those of an encrypted backup, and its
+        # segments would bring their first keys into the new report.
+        has_same_key = found.facts.key_check == subject.key_check
+        loaded = load_chain(storage, chain, with_contents=has_same_key)
         if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
             return _create_base(chain, loaded.links[-1], loaded.coverage)
     return Base(start_ts, "", "")

@@ -106,7 +106,7 @@ class BackupTask(Struct, frozen=True):
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
-    - `most_segments`: the most segments that are recorded per range for the next backup.
+    - `most_segments`: each range's share of the segments that the report records.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -152,6 +152,11 @@ class BackupTask(Struct, frozen=True):
     @property
     def sums_keys(self) -> bool:
         """Whether to compute a digest of each range's visible keys, for use by later backups."""
+        return True
+
+    @property
+    def records_files(self) -> bool:
+        """Whether to record the state of each range's SST files, for use by later backups."""
         return True
 
     @property

@@ -16,7 +16,7 @@ from bkctl.backup.worker.file_rotation import RangeFiles
 from bkctl.backup.worker.messages import BackupTask, RangeOutput
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.mvcc.entries.key_digest import SegmentSums
+from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
 from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
@@ -27,6 +27,8 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
+
+_SEGMENTS_PER_RANGE = 256
 
 Advance = Callable[[int, int], None]
 """A callback for each batch, with the records and uncompressed bytes so far; it
@@ -121,7 +123,10 @@ class Ranges:
             return pending
         if place >= self._stop:
             self._begin(place, database)
-        recorder = Recorder(database, task.end_ts, task.content_key, task.most_segments)
+        # The report is not encrypted, and would reveal the segments' first keys.
+        limit = _SEGMENTS_PER_RANGE if task.cipher is None else 1
+        budget = SegmentBudget(task.most_segments, limit)
+        recorder = Recorder(database, task.end_ts, task.content_key, budget, task.records_files)
         if self._shared is not None:
             files = self._open_output(place, saver)
             try:
@@ -175,7 +180,7 @@ class Ranges:
         """Write the scanner's entries for one range to `files`, and return the saved files."""
         self.content = b""
         scans_all_keys = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
-        visible_keys = SegmentSums(recorder.secret, brange.data_start_key, recorder.most_segments)
+        visible_keys = SegmentSums(recorder.secret, brange.data_start_key, recorder.budget)
         try:
             while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
                 advance(files.total_kvs, files.total_bytes)
@@ -187,7 +192,7 @@ class Ranges:
             if isinstance(scanner, ChangedScanner):
                 self._note_segments(brange, scanner.segments)
             elif scans_all_keys:
-                segments = recorder.describe(visible_keys, brange.data_end_key, scanner.newest_ts)
+                segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
                 self._note_segments(brange, segments)
             return files.finish()
         except BaseException:

@@ -53,6 +53,11 @@ class MergeTask(BackupTask, frozen=True):
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
+    @property
+    def records_files(self) -> bool:
+        """False, because no later backup reads the temporary store."""
+        return False
+
     def note_current_store(self, view: int) -> None:
         """Do nothing: a merge reads backup files, so there is no TiKV store to report."""
 

@@ -18,6 +18,8 @@ from bkctl.mvcc.format.keys import TS_SIZE
 SIZE = 16
 SEGMENT_KEYS = 1 << 16
 """The number of keys after which a segment ends, unless that would result in too many segments."""
+_LARGE_SEGMENT_KEYS = 1 << 22
+_MAX_START_BYTES = 384  # A segment's first key is stored in the report, so it must be short.
 _MASK = (1 << 64) - 1
 _PURPOSE = b"bkctl key sum"
 
@@ -71,6 +73,14 @@ class KeySum:
             mixed *= last
             self._sums[number] = (self._sums[number] + int(np.add.reduce(mixed))) & _MASK
 
+    def add_versions(self, numbers: U64, is_put: Mask, is_delete: Mask) -> None:
+        """Add the puts and deletes among versions, given the hashes of all their keys.
+
+        A put counts as its key, and a delete differs from a put of the same key.
+        """
+        self.add_numbers(numbers[is_put])
+        self.add_numbers(~numbers[is_delete])
+
     def digest(self) -> bytes:
         """Return the digest of all keys added so far."""
         return b"".join(each.to_bytes(8, "big") for each in self._sums)
@@ -92,16 +102,31 @@ class _Part(Struct):
         return _Part(self.start, self.count + following.count, digest)
 
 
+class SegmentBudget(Struct, frozen=True):
+    """The number of segments into which a key range may be cut.
+
+    It exceeds `share` only to keep segments from growing very large, and never exceeds `limit`.
+    """
+
+    share: int
+    limit: int
+
+    def without(self, used: int) -> SegmentBudget:
+        """Return the budget for a part of the range, if the rest has `used` segments."""
+        return SegmentBudget(max(1, self.share - used), max(1, self.limit - used))
+
+
 class SegmentSums(KeySum):
     """Digests of consecutive segments of a key range, which are cut as the keys arrive.
 
     Keys must be added in order, with at most one version of each.
     """
 
-    def __init__(self, secret: bytes, lower: bytes, most: int) -> None:
-        """Start a range at the data key `lower`, to be cut into at most `most` segments."""
+    def __init__(self, secret: bytes, lower: bytes, budget: SegmentBudget) -> None:
+        """Start a range at the data key `lower`, to be cut within `budget`."""
         super().__init__(secret)
-        self._most, self._step = most, SEGMENT_KEYS
+        self._most, self._limit = min(budget.share, budget.limit), budget.limit
+        self._step = SEGMENT_KEYS
         self._parts: list[_Part] = []
         self._start, self._count = lower, 0
 
@@ -111,7 +136,9 @@ class SegmentSums(KeySum):
         if not len(numbers):
             return
         if self._count >= self._step:
-            self._cut(keys[0 if selected is None else int(selected.argmax())][:-TS_SIZE])
+            start = keys[0 if selected is None else int(selected.argmax())][:-TS_SIZE]
+            if len(start) <= _MAX_START_BYTES:
+                self._cut(start)
         self._count += len(numbers)
         self.add_numbers(numbers)
 
@@ -124,6 +151,8 @@ class SegmentSums(KeySum):
 
     def _cut(self, start: bytes) -> None:
         parts = [*self._parts, _Part(self._start, self._count, self.digest())]
+        if self._step >= _LARGE_SEGMENT_KEYS:
+            self._most = self._limit
         if len(parts) > self._most:
             pairs = zip(parts[::2], parts[1::2], strict=False)
             parts = [first.extended(second) for first, second in pairs] + parts[len(parts) & ~1 :]

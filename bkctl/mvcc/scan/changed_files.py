@@ -7,8 +7,9 @@
                    bulk      |---x---|---y---|       not read
 
 A backup records this state of the write CF only if the backup chain shows exactly the versions that
-these files show at the end timestamp T, and the bulk has no visible record after T. The next backup
-checks three conditions:
+these files show at the end timestamp T, the bulk has no visible record after T, and no version that
+is visible at T has a GC fence after T. (Such a fence would remove the key without a new record.)
+The next backup checks three conditions:
 
 1. The bulk consists of the same files. An identity covers the file's number, size and sequence
    number, and its last bytes, where RocksDB records its session and the creation time. A number
@@ -51,7 +52,8 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.entries.key_digest import KeySum, add_digests
 from bkctl.mvcc.format.keys import TS_SIZE
-from bkctl.mvcc.format.version_batch import decode_timestamps
+from bkctl.mvcc.format.version_batch import check_types, decode_timestamps
+from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.process import heartbeat
 from bkctl.sst.read.batch_decoder import Columns
@@ -65,11 +67,11 @@ MAX_HELD_BYTES = 24 << 20
 _RECORD_OVERHEAD = 200
 _FAMILY = "write"
 # A range with fewer stored bytes is as quick to read as to describe.
-_WORTH_IT = 128 << 10
+_MIN_DESCRIBED_BYTES = 128 << 10
 # The overlay is at most this share of the stored bytes when it is chosen. Later, it is read as long
 # as it is small, or no larger than the bulk.
 _OVERLAY_SHARE = 1 / 8
-_SMALL = 1 << 20
+_SMALL_OVERLAY_BYTES = 1 << 20
 _READ_BYTES = 1 << 20
 _KIND_MASK, _VALUE = np.uint64((1 << KIND_BITS) - 1), 1
 _ID_SIZE = 12
@@ -109,13 +111,17 @@ class FileState(Struct, frozen=True, array_like=True):
 class Additions(Struct, frozen=True):
     """All changes in a key range since the last backup, and the state to record for the next one.
 
-    `changes` are the keys and write records, or None if there are none. `newest_ts` is the highest
-    commit timestamp that was read.
+    - `changes`: the keys and write records, or None if there are none.
+    - `state`: None if the next backup cannot rely on the files.
+    - `newest_ts`: the highest commit timestamp that was read.
+    - `history`: if there are changes, the digest of all puts and deletes in the backup's time
+      range, including those that a later one replaces.
     """
 
     changes: Batch | None
-    state: FileState
+    state: FileState | None
     newest_ts: int = 0
+    history: bytes = b""
 
 
 class RangeFileReader:
@@ -135,12 +141,12 @@ class RangeFileReader:
         """
         try:
             sizes = self._stored_sizes()
-            if not sizes or sum(sizes.values()) < _WORTH_IT:
+            if not sizes or sum(sizes.values()) < _MIN_DESCRIBED_BYTES:
                 return None
             bulk = _choose_bulk(sizes)
             state = FileState(bulk[-1].level, max(file.number for file in bulk), b"")
             bulk, overlay = _divide(sizes, state)
-            if newest_ts > self._end_ts and not all(map(self._ends_in_time, bulk)):
+            if newest_ts > self._end_ts and not all(map(self._has_no_later_version, bulk)):
                 return None
             found = _Overlay(self._secret, 0, self._end_ts, self._end_ts)
             for columns in self._read(overlay):
@@ -161,22 +167,26 @@ class RangeFileReader:
                 return None
             if self._identify(overlay) == earlier.overlay:
                 return Additions(None, earlier)
-            if sum(sizes[file] for file in overlay) > max(_SMALL, sum(sizes.values()) // 2):
+            max_overlay_bytes = max(_SMALL_OVERLAY_BYTES, sum(sizes.values()) // 2)
+            if sum(sizes[file] for file in overlay) > max_overlay_bytes:
                 return None
             found = _Overlay(self._secret, earlier.sequence, since, self._end_ts)
-            above = max(file.largest_sequence for file in bulk)
+            bulk_sequence = max(file.largest_sequence for file in bulk)
             for columns in self._read(overlay):
                 found.add(columns)
-                if not found.keep_changes(columns, above):
+                if not found.keep_changes(columns, bulk_sequence):
                     return None
             if found.earlier.digest() != earlier.records:
                 return None
-            picker, changes = Picker(since, self._end_ts), None
+            picker, changes, history = Picker(since, self._end_ts), None, KeySum(self._secret)
             if (batch := found.changes()) is not None and (shown := picker.pick(*batch)):
                 changes = shown.keys, shown.values
+                types = check_types(batch[1])
+                history.add_versions(history.numbers(batch[0]), types == PUT, types == DELETE)
             if picker.has_fenced:
                 return None  # a GC fence removes a key without a delete
-            return Additions(changes, self._with_overlay(earlier, overlay, found), found.newest_ts)
+            state = None if picker.has_later_fence else self._with_overlay(earlier, overlay, found)
+            return Additions(changes, state, found.newest_ts, history.digest())
         except _NOT_PROVABLE:
             return None
 
@@ -207,7 +217,7 @@ class RangeFileReader:
         identities = sorted(tables.open(file).identity for file in files)
         return blake2b(b"".join(identities), digest_size=_ID_SIZE).digest()
 
-    def _ends_in_time(self, file: LiveFile) -> bool:
+    def _has_no_later_version(self, file: LiveFile) -> bool:
         """Return whether TiKV's table properties show that a file has no version after the end."""
         with self._database.tables(_FAMILY).view().open(file.name) as reader:
             properties = SstReader(reader, file.name, ingested=True).properties
@@ -281,15 +291,16 @@ class _Overlay:
         self.last_sequence = max(self.last_sequence, int(sequences.max()))
         self.newest_ts = max(self.newest_ts, int(decode_timestamps(columns.keys).max()))
 
-    def keep_changes(self, columns: Columns, above: int) -> bool:
+    def keep_changes(self, columns: Columns, bulk_sequence: int) -> bool:
         """Hold the versions in the backup's time range; return False if they may not be all.
 
-        `above` is the highest sequence number in the bulk.
+        `bulk_sequence` is the highest sequence number in the bulk.
         """
         sequences = columns.trailers >> np.uint64(KIND_BITS)
         timestamps = decode_timestamps(columns.keys)
         is_new = timestamps > self._since
-        is_plain = (columns.trailers & _KIND_MASK == _VALUE) & (sequences > np.uint64(above))
+        is_plain = columns.trailers & _KIND_MASK == _VALUE
+        is_plain &= sequences > np.uint64(bulk_sequence)
         if not np.where(is_new, is_plain, sequences <= self._sequence).all():
             return False
         rows = np.flatnonzero(is_new & (timestamps <= self._end_ts))

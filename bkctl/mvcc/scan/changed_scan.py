@@ -11,6 +11,18 @@ Each segment of a range (`bkctl.mvcc.scan.changed_segments`) is read in the firs
 The first two prove that the store at the chain's end timestamp still shows the chain's versions, so
 that the changes are the versions committed since. A digest depends only on the keys and their
 timestamps, so it also holds for another replica, and after a compaction.
+
+The first way does not read the versions that its changes replace, so it cannot remove them from the
+digest. It adds to the digest instead, which then covers a history:
+
+    the versions visible at H   +   all puts and deletes in (H, T]
+
+H is the last timestamp at which the digest covered only visible versions, and T is the chain's end.
+For each key, the chain shows the newest version in this set. That is true at H, and stays true
+because each backup adds all puts and deletes of its time range to the set, and the newest of each
+key to the chain. A reader of the store at T sees the newest version in the same selection of the
+store's records, so equal digests again prove that the store at T equals the chain. If GC has
+removed a version of the history, the digests differ, and the chain is read.
 """
 
 from __future__ import annotations
@@ -18,19 +30,25 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.codec.strings import I64, ByteStrings
-from bkctl.mvcc.entries.key_digest import KeySum, SegmentSums
+from bkctl.mvcc.entries.key_digest import KeySum, SegmentBudget, SegmentSums, add_digests
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.mvcc.scan.changed_files import MAX_HELD_BYTES, Batch, RangeFileReader, held_size
+from bkctl.mvcc.scan.changed_files import (
+    MAX_HELD_BYTES,
+    Additions,
+    Batch,
+    RangeFileReader,
+    held_size,
+)
 from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, RecordSource
 from bkctl.mvcc.scan.changed_segments import Segment, with_ends
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-from bkctl.mvcc.scan.visible_versions import DecidedKeys
+from bkctl.mvcc.scan.visible_versions import DecidedKeys, Picker
 from bkctl.store.db.database import Database
 
 _ANY_TIME = 1
@@ -43,17 +61,19 @@ class Recorder(Struct):
     """Describes the segments of a store's key ranges for the next backup.
 
     - `secret`: the key for keyed hashing of the digests.
-    - `most_segments`: the number of segments into which a range may be divided.
+    - `budget`: the number of segments into which a range may be divided.
+    - `records_files`: whether a later backup can find the same SST files.
     - `has_decided`: whether the backup includes commits that the store has only as locks.
     """
 
     database: Database
     end_ts: int
     secret: bytes
-    most_segments: int
+    budget: SegmentBudget
+    records_files: bool
     has_decided: bool = False
 
-    def is_in_files(self, lower: bytes, upper: bytes) -> bool:
+    def write_cf_is_complete(self, lower: bytes, upper: bytes) -> bool:
         """Return whether the write CF has every commit that the backup includes in a key range."""
         return not (self.has_decided and self.database.scan("lock", lower, upper).take(1))
 
@@ -61,30 +81,44 @@ class Recorder(Struct):
         """Return a reader for the state of a key range's files."""
         return RangeFileReader(self.database, lower, upper, self.end_ts, self.secret)
 
-    def describe(self, sums: SegmentSums, upper: bytes, newest_ts: int) -> Iterator[Segment]:
+    def describe(self, sums: SegmentSums, upper: bytes, picker: Picker) -> Iterator[Segment]:
         """Yield the segments up to `upper`, after a scan has added all visible keys to `sums`.
 
-        `newest_ts` is the highest commit timestamp that the scan has read.
+        `picker` is the one that selected those keys.
         """
+        records_files = self.records_files and not picker.has_later_fence
         for each, end in with_ends([Segment(*each) for each in sums.segments()], upper):
-            is_in_files = self.is_in_files(each.start, end)
-            files = self.files(each.start, end).record(newest_ts) if is_in_files else None
+            files = None
+            if records_files and self.write_cf_is_complete(each.start, end):
+                files = self.files(each.start, end).record(picker.newest_ts)
             yield replace(each, files=files)
+
+
+class _Credit(Struct):
+    """A score that decides whether to try a segment's digest.
+
+    That saves reading the chain if it matches, but costs a second scan of the store if it does not.
+    The score rises with each match and falls with each mismatch. Digests are skipped while it is
+    negative.
+    """
+
+    score: float = _MOST_CREDIT
+
+    def add(self, amount: float) -> None:
+        self.score = min(_MOST_CREDIT, self.score + amount)
 
 
 class Chain(Struct):
     """The earlier backups with which a store is compared, which end at `end_ts`.
 
-    `scan` starts a scan of their records in a data key range.
-
-    `credit` is a score that decides whether to try a segment's digest. That saves reading the chain
-    if it matches, but costs a second scan of the store if it does not. The score rises with each
-    match and falls with each mismatch. Digests are skipped while it is negative.
+    `scan` starts a scan of their records in a data key range. Digests of a history have their own
+    credit, because GC invalidates them sooner than the others.
     """
 
     end_ts: int
     scan: Callable[[bytes, bytes], RecordSource]
-    credit: float = _MOST_CREDIT
+    credit: _Credit = field(default_factory=_Credit)
+    history_credit: _Credit = field(default_factory=_Credit)
 
 
 class ChangedScanner(EntryScanner):
@@ -140,51 +174,55 @@ class _SegmentChanges:
         for number, (segment, end) in enumerate(with_ends(earlier, upper)):
             self._progress()
             found = None
-            if segment.files is not None and recorder.is_in_files(segment.start, end):
+            if segment.files is not None and recorder.write_cf_is_complete(segment.start, end):
                 files = recorder.files(segment.start, end)
                 found = files.find_additions(segment.files, self._chain.end_ts)
             if found is None:
-                spare = recorder.most_segments - len(self.segments) - (len(earlier) - number)
-                sums, newest_ts = yield from self._read(segment, end, 1 + max(0, spare))
-                self.segments += recorder.describe(sums, end, newest_ts)
+                budget = recorder.budget.without(len(self.segments) + len(earlier) - number - 1)
+                sums, picker = yield from self._read(segment, end, budget)
+                self.segments += recorder.describe(sums, end, picker)
+                newest_ts = picker.newest_ts
             else:
-                # The versions that the changes replace were not read, so the digest is lost.
-                digest = segment.digest if found.changes is None else b""
-                self.segments.append(Segment(segment.start, digest, found.state))
+                self.segments.append(_extended(segment, found, self._chain.end_ts))
                 newest_ts = found.newest_ts
                 if found.changes is not None:
                     yield found.changes
             self.newest_ts = max(self.newest_ts, newest_ts)
 
     def _read(
-        self, segment: Segment, end: bytes, most: int
-    ) -> Generator[Batch, None, tuple[SegmentSums, int]]:
+        self, segment: Segment, end: bytes, budget: SegmentBudget
+    ) -> Generator[Batch, None, tuple[SegmentSums, Picker]]:
         """Yield a segment's changes from all of its records in the store.
 
-        Return the digests of at most `most` new segments, and the highest commit timestamp.
+        Return the digests of the new segments, and the picker that saw the records.
         """
         chain, secret = self._chain, self._recorder.secret
-        is_tried = bool(segment.digest) and chain.credit >= 0
+        credit = chain.history_credit if segment.history_ts else chain.credit
+        is_tried = bool(segment.digest) and credit.score >= 0
         if is_tried:
-            store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, most)
-            newer = _NewerRecords(store, chain.end_ts, KeySum(secret), sums)
-            changes = newer.read(self._reported(store.reads()), segment.digest)
-            chain.credit = min(_MOST_CREDIT, chain.credit + (-1 if changes is None else 1))
-            if changes is not None:
-                yield from changes
-                return sums, store.newest_ts
-        store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, most)
+            store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, budget)
+            newer = _NewerRecords(store.picker, chain.end_ts, segment, KeySum(secret), sums)
+            is_proven = newer.read(self._reported(store.reads()))
+            credit.add(1 if is_proven else -1)
+            if is_proven:
+                if newer.held is None:
+                    yield from self._reported(self._open(segment.start, end, chain.end_ts).shown())
+                else:
+                    yield from newer.held
+                return sums, store.picker
+        store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, budget)
         visible = self._reported(store.shown())
         changed = ChangedRecords(visible, chain.scan(segment.start, end), WRITES, sums)
         yield from iter(changed.take, None)
         if segment.digest and not is_tried:
-            chain.credit += _CREDIT_WITHOUT_TRYING if changed.has_removed else 1
-        return sums, store.newest_ts
+            would_match = not (changed.has_removed or segment.history_ts)
+            credit.add(1 if would_match else _CREDIT_WITHOUT_TRYING)
+        return sums, store.picker
 
-    def _open(self, lower: bytes, upper: bytes) -> EntryScanner:
+    def _open(self, lower: bytes, upper: bytes, start_ts: int = 0) -> EntryScanner:
         recorder, since = self._recorder, self._chain.end_ts
-        store = EntryScanner(recorder.database, lower, upper, 0, recorder.end_ts, since)
-        if self.decider is not None and not recorder.is_in_files(lower, upper):
+        store = EntryScanner(recorder.database, lower, upper, start_ts, recorder.end_ts, since)
+        if self.decider is not None and not recorder.write_cf_is_complete(lower, upper):
             store.count_decided(self.decider)
         return store
 
@@ -194,30 +232,40 @@ class _SegmentChanges:
             yield batch
 
 
+def _extended(segment: Segment, found: Additions, since: int) -> Segment:
+    """Return a segment as of this backup, given what its files have added after `since`."""
+    if found.changes is None or not segment.digest:
+        return replace(segment, files=found.state)
+    digest = add_digests((segment.digest, found.history))
+    return Segment(segment.start, digest, found.state, segment.history_ts or since)
+
+
 class _NewerRecords:
     """Selects the records that were committed since the last backup, if those are all changes.
 
     Commit timestamps do not reveal every change: GC may have removed a delete, for example. So this
-    also hashes the keys that the store shows as of the last backup. If the hash equals that of the
-    earlier backups' keys, nothing was missed.
+    also hashes the versions that the store has as of the last backup. If the hash equals the
+    segment's digest, nothing was missed.
+
+    `held` has the selected keys and write records, or is None if they took too much memory.
     """
 
-    def __init__(self, store: EntryScanner, since: int, past: KeySum, present: KeySum) -> None:
-        """Prepare to select the records of `store` after `since`, the last backup's timestamp.
+    def __init__(
+        self, picker: Picker, since: int, segment: Segment, past: KeySum, present: KeySum
+    ) -> None:
+        """Prepare to select the records after `since`, the last backup's timestamp.
 
-        The keys that are visible at `since` are added to `past`, and those that are visible at the
-        new backup's timestamp to `present`.
+        The versions that the digest of `segment` should cover are added to `past`. Those that
+        `picker` finds visible at the new backup's timestamp are added to `present`.
         """
-        self._since = np.uint64(since)
-        self._past, self._present = DecidedKeys(), store.picker
+        self._since, self._history_ts = np.uint64(since), np.uint64(segment.history_ts or since)
+        self._digest = segment.digest
+        self._past, self._present = DecidedKeys(), picker
         self._past_sum, self._present_sum = past, present
+        self.held: list[Batch] | None = None
 
-    def read(self, reads: Iterable[Batch], chain_digest: bytes) -> list[Batch] | None:
-        """Return the changed keys and their write records among all records of the store.
-
-        Return None if the store as of the last backup does not have the digest `chain_digest`, or
-        if there are too many changes to hold until that is known.
-        """
+    def read(self, reads: Iterable[Batch]) -> bool:
+        """Read all records of the store, and return whether the selected ones are all changes."""
         keys: list[bytes] = []
         values: list[bytes] = []
         size = 0
@@ -225,27 +273,30 @@ class _NewerRecords:
             rows = self._newer(*read)
             newer = read[0].take(rows), read[1].take(rows)
             size += held_size(*newer)
-            if size > MAX_HELD_BYTES:
-                return None
-            keys += newer[0].tolist()
-            values += newer[1].tolist()
+            if size <= MAX_HELD_BYTES:
+                keys += newer[0].tolist()
+                values += newer[1].tolist()
+        if size <= MAX_HELD_BYTES:
+            self.held = [(ByteStrings.of(keys), ByteStrings.of(values))] if keys else []
         # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
         # past state needs no fence check.
-        if self._present.has_fenced or self._past_sum.digest() != chain_digest:
-            return None
-        return [(ByteStrings.of(keys), ByteStrings.of(values))] if keys else []
+        return not self._present.has_fenced and self._past_sum.digest() == self._digest
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
         """Return the indexes of the write records in a batch that belong in the incremental backup.
 
-        Also update two digests: of the keys that were visible at the last backup's timestamp, and
-        of those visible at the new backup's timestamp.
+        Also update two digests: of the versions that the last backup's digest should cover, and of
+        those visible at the new backup's timestamp.
         """
         picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
         is_visible = np.zeros(len(keys), np.bool_)
         is_visible[picked.candidates.take(picked.rows)] = True
         is_put, is_old = picked.types == PUT, picked.keys.commit_ts <= self._since
-        decided = is_old & (is_put | (picked.types == DELETE))
+        is_delete, is_before = picked.types == DELETE, picked.keys.commit_ts <= self._history_ts
+        if self._history_ts < self._since:
+            in_history = is_old & ~is_before
+            self._past_sum.add_versions(numbers, in_history & is_put, in_history & is_delete)
+        decided = is_before & (is_put | is_delete)
         was_visible = decided & self._past.undecided(picked.keys.is_new, decided)
         self._past.carry_over(picked.keys.is_new, decided)
         self._past_sum.add_numbers(numbers[was_visible & is_put])

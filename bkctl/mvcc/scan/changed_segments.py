@@ -4,10 +4,11 @@ A range is divided into segments, and each is checked separately (`bkctl.mvcc.sc
 
     | digest of all visible keys (16) | checksum (8) | MessagePack: store ID, segments |
 
-The first field is all ones if a segment's digest is unknown, which matches no set of keys. It is
-the only field that every release understands, and a range without more to record has no other. The
-checksum covers the range's bounds and the last field. If it does not match, as for the file hash
-that earlier releases put there, the range is one segment with the digest in the first field.
+The first field is all ones if the segments' digests do not give it, which matches no set of keys.
+It is the only field that every release understands. A range has no other if there is nothing more
+to record, or too much for an entry of the report. The checksum covers the range's bounds and the
+last field. If it does not match, as for the file hash that earlier releases put there, the range is
+one segment with the digest in the first field.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
+from typing import Annotated
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from bkctl.mvcc.entries.key_digest import SIZE, add_digests
 from bkctl.mvcc.scan.changed_files import FileState
 
 _UNKNOWN = b"\xff" * SIZE
 _CHECKSUM_SIZE = 8
+# A report is read with a limit of 1 MiB per list entry, and stores this data in hexadecimal.
+_MAX_ENCODED_BYTES = 128 << 10
 
 
 class Segment(Struct, frozen=True, array_like=True):
@@ -31,11 +35,14 @@ class Segment(Struct, frozen=True, array_like=True):
 
     - `digest`: the digest of the versions that the backup chain shows there; empty if unknown.
     - `files`: the state of the store's files, or None if it is unknown.
+    - `history_ts`: if not 0, `digest` instead covers the versions that were visible at this
+      timestamp, and all puts and deletes since. The chain shows the newest of them for each key.
     """
 
     start: bytes
     digest: bytes = b""
     files: FileState | None = None
+    history_ts: Annotated[int, Meta(ge=0)] = 0
 
 
 class Segments(Struct, frozen=True, array_like=True):
@@ -48,11 +55,13 @@ class Segments(Struct, frozen=True, array_like=True):
 def encode_segments(found: Segments, upper: bytes) -> bytes:
     """Return the stored form of the segments of a range that ends at the data key `upper`."""
     segments = found.segments
-    digests = [each.digest for each in segments]
+    digests = [b"" if each.history_ts else each.digest for each in segments]
     total = add_digests(digests) if all(digests) else _UNKNOWN
-    if len(segments) == 1 and segments[0].files is None:
+    if len(segments) == 1 and segments[0].files is None and not segments[0].history_ts:
         return total
     encoded = msgspec.msgpack.encode(found)
+    if len(encoded) > _MAX_ENCODED_BYTES:
+        return total
     return total + _checksum(segments[0].start, upper, encoded) + encoded
 
 
@@ -87,4 +96,4 @@ def with_ends(segments: Sequence[Segment], upper: bytes) -> Iterator[tuple[Segme
 def _checksum(lower: bytes, upper: bytes, encoded: bytes) -> bytes:
     # A change of the format needs a new `person`, so that each release ignores the other's data.
     data = msgspec.msgpack.encode((lower, upper, encoded))
-    return blake2b(data, digest_size=_CHECKSUM_SIZE, person=b"bkctl segments 1").digest()
+    return blake2b(data, digest_size=_CHECKSUM_SIZE, person=b"bkctl segments 2").digest()

@@ -118,6 +118,7 @@ class Picker:
     - `newest_ts`: the highest commit timestamp, including versions too new to be visible.
     - `has_fenced`: whether any version was invisible because of TiKV's GC fence. Such a key
       disappears although it has no delete record.
+    - `has_later_fence`: whether a GC fence will make a version invisible after the timestamp.
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
@@ -130,7 +131,7 @@ class Picker:
         self._start_ts, self._end_ts = start_ts, end_ts
         self._deletes_after = (start_ts or None) if deletes_after is None else deletes_after
         self._decisions = DecidedKeys()
-        self.has_fenced = False
+        self.has_fenced = self.has_later_fence = False
         self.user_key = b""
         self.newest_ts = 0
 
@@ -172,6 +173,7 @@ class Picker:
         if records.fences.max(initial=0):
             fenced = (records.fences != 0) & (records.fences <= np.uint64(self._end_ts))
             self.has_fenced |= bool(fenced.any())
+            self.has_later_fence |= int(records.fences.max()) > self._end_ts
             decides[candidates[fenced]] = True
             undecided = self._decisions.undecided(read.is_new, decides)
             is_emitted &= ~fenced

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
@@ -86,14 +87,26 @@ def load_chain(
     storage: Storage,
     backups: Sequence[BackupSummary | str],
     load: Callable[[BackupDir], LoadedBackup | None] = load_backup,
+    *,
+    with_contents: bool = False,
 ) -> LoadedChain:
     """Load the metadata and reports of a backup chain, given its backups oldest first.
 
     By default, raise CorruptionError for a corrupt backup and UsageError for a missing one. A
     caller that collects all problems passes its own `load` function instead. A backup for which
     `load` returns None is left out.
+
+    The reports' `contents` are dropped, because they are large and only a new incremental backup
+    needs them. `with_contents` keeps those of the last backup.
     """
     names = [each if isinstance(each, str) else each.name for each in backups]
-    loaded = read_many(lambda name: load(open_backup(storage, name)), names)
+
+    def load_one(name: str) -> LoadedBackup | None:
+        backup = load(open_backup(storage, name))
+        if backup is None or backup.report is None or (with_contents and name == names[-1]):
+            return backup
+        return replace(backup, report=replace(backup.report, contents=()))
+
+    loaded = read_many(load_one, names)
     summaries = (each for each in backups if not isinstance(each, str))
     return LoadedChain(storage, [each for each in loaded if each is not None], summaries)

@@ -16,7 +16,10 @@ from typing import Any, TypeVar
 _T = TypeVar("_T")
 
 MARK = "?"
-_USER_FIELDS = frozenset({"start_key", "end_key", "key", "primary", "tables", "databases"})
+# A report's `digest` includes the first keys of a range's segments.
+_USER_FIELDS = frozenset(
+    {"start_key", "end_key", "key", "primary", "digest", "tables", "databases"}
+)
 # These fields contain no keys, but their values may look like one.
 _PLAIN_FIELDS = frozenset({"name", "base", "storage", "host"})
 
@@ -33,6 +36,8 @@ _USER_DATA = (
     rf"(){_HEX}{_IS_NOT}",
     # Any hexadecimal string that contains a letter, or has more digits than a 64-bit number.
     rf"()(?<![\w.-])(?=[0-9]*[A-F]|[0-9]{{21}}){_HEX}(?![\w-])",
+    # Encoded data can contain keys. It is lower-case like a hash, but longer than a SHA-256.
+    r"()\b[0-9a-f]{65,}\b",
     rf"()\bb{_QUOTED}",
     rf"(-key: )(?:{_QUOTED}|\S+){_IS_NOT}",
     rf"(take one of them, ){_QUOTED}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import shutil
 from collections import Counter
@@ -12,12 +13,16 @@ import pytest
 
 from bkctl.backup import pipeline
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
+from bkctl.codec.cipher import random_cipher
 from bkctl.mvcc.entries import key_digest
 from bkctl.mvcc.entries.key_digest import SegmentSums
 from bkctl.mvcc.scan import changed_scan
 from bkctl.mvcc.scan.changed_files import RangeFileReader
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backupmeta.key_set import NO_KEYS
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.storage.url import open_storage, parse_storage
+from bkctl.ui.terminal import redaction
 from examples.tikv_store import TikvStore
 from tests.regions.maps import txn_region
 from tests.support.backup_schedule import LONG, Nights, at, store_shows
@@ -48,7 +53,9 @@ def ways(monkeypatch):
 
     def read_newer(*given):
         found = read(*given)
-        counts["other digest" if found is None else "digest"] += 1
+        counts["digest" if found else "other digest"] += 1
+        if found and given[0]._history_ts < given[0]._since:
+            counts["history"] += 1
         return found
 
     monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 8)
@@ -87,6 +94,16 @@ class History:
         nights.back_up(f"night{end}", end, load_regions=lambda source: (regions, []))
         assert nights.shown(f"night{end}") == store_shows(nights.store.path, at(end))
         self.since = end
+
+    def add_and_compact(self) -> None:
+        """Back up additions from the small files twice, then rewrite the large files."""
+        for _ in range(2):
+            for _ in range(3):
+                self.rng.choice([self.put, self.put, self.delete, self.early, self.roll_back])()
+            self.back_up()
+        self.live_a_day()
+        self.nights.compact(b"a", b"z")
+        self.back_up()
 
     def live_a_day(self) -> None:
         rare = [self.late, self.collect, self.remove, self.ingest, self.drop, self.compact]
@@ -167,12 +184,14 @@ class History:
 def test_chain_equals_the_store_after_any_history(tmp_path, ways):
     for seed in range(rounds(2, soak=100)):
         history = History(tmp_path / str(seed), seed)
-        for _ in range(7):
+        for night in range(6):
             history.live_a_day()
             history.back_up()
+            if night == seed % 6:
+                history.add_and_compact()
         history.nights.store.close()
         shutil.rmtree(history.nights.folder)
-    assert ways.keys() == {"same", "added", "other files", "digest", "other digest"}
+    assert ways.keys() == {"same", "added", "other files", "digest", "other digest", "history"}
 
 
 @pytest.fixture
@@ -197,6 +216,65 @@ def test_additions_are_found_in_the_small_files_for_several_nights(nights, ways)
     assert ways.keys() == {"same", "added"}
 
 
+@pytest.mark.parametrize("lost", [None, 15, 25, 26])
+def test_digest_is_usable_after_additions_and_a_compaction(nights, ways, lost):
+    nights.put(b"k05", 15)
+    nights.back_up("two", 20)
+    nights.put(b"k05", 25)
+    nights.delete(b"k06", 26)
+    nights.back_up("three", 30)
+    if lost:
+        nights.remove(b"k06" if lost == 26 else b"k05", lost)
+    nights.compact(b"a", b"z")
+    nights.back_up("four", 40)
+    assert (ways["history"], ways["other digest"]) == ((0, 1) if lost else (1, 0))
+    assert nights.shown() == nights.there
+
+
+@pytest.mark.parametrize("committed", [5, 15])
+def test_gc_fence_that_takes_effect_between_backups_deletes_the_key(tmp_path, ways, committed):
+    nights = Nights(tmp_path)
+    fill(nights)
+    if committed > 10:
+        nights.back_up("one", 10)
+    fenced = write_record(b"P", at(committed) - 1, b"v") + b"RF" + at(25).to_bytes(8, "big")
+    nights.store.write_record(b"k051", at(committed), fenced)
+    nights.store.flush()
+    for end in (20, 30):
+        nights.back_up(f"night{end}", end)
+        assert (b"k051" in nights.shown()) == (end < 25)
+    nights.store.close()
+
+
+def has_keys(document: object) -> bool:
+    """Return whether a JSON document has one of the keys in hexadecimal."""
+    text = json.dumps(document).lower()
+    return any((key + b"\0").hex() in text or f'"{key.hex()}"' in text for key in KEYS)
+
+
+def test_redacted_report_has_no_keys(nights, monkeypatch):
+    document = nights.back_up("two", 20).to_json_dict()
+    assert has_keys(document)
+    monkeypatch.setattr(redaction._Current, "is_on", True)
+    assert not has_keys(redaction.document(document))
+    assert not has_keys(redaction.text(json.dumps(document)))
+    assert redaction.document(document)["backupmeta_sha256"] == document["backupmeta_sha256"]
+
+
+def test_encrypted_backup_adds_no_keys_to_its_report(nights):
+    options = {"incremental": False, "cipher": random_cipher(), "jobs": 2, "piece_size": 1}
+    for name, start_ts in (("two", at(10)), ("full", 0)):
+        assert not has_keys(nights.back_up(name, 20, start_ts=start_ts, **options).to_json_dict())
+
+
+def test_loaded_chain_keeps_only_the_contents_that_were_asked_for(nights):
+    nights.back_up("two", 20)
+    with open_storage(parse_storage(str(nights.repository))) as storage:
+        for wanted in (False, True):
+            chain = load_chain(storage, ["one", "two"], with_contents=wanted)
+            assert [bool(each.report.contents) for each in chain.backups] == [False, wanted]
+
+
 def test_key_with_a_gc_fence_on_a_new_version_is_deleted(nights):
     fenced = write_record(b"P", at(12) - 1, b"v") + b"RF" + at(14).to_bytes(8, "big")
     nights.store.write_record(b"k05", at(12), fenced)
@@ -217,12 +295,13 @@ def test_commit_that_is_stored_as_a_lock_is_found_beside_unchanged_files(nights)
     assert nights.shown() == nights.there
 
 
-def test_more_changes_than_can_be_held_are_compared_with_the_chain(nights, ways, monkeypatch):
+def test_more_changes_than_can_be_held_are_read_again_from_the_store(nights, ways, monkeypatch):
     for module in ("changed_files", "changed_scan"):
         monkeypatch.setattr(f"bkctl.mvcc.scan.{module}.MAX_HELD_BYTES", 10)
-    nights.put(b"k06", 15)
+    nights.put(b"k06", 15, LONG)
+    nights.delete(b"k05", 15)
     nights.back_up("two", 20)
-    assert ways["other files"] == ways["other digest"] == 1
+    assert (ways["other files"], ways["digest"], ways["other digest"]) == (1, 1, 0)
     assert nights.shown() == nights.there
 
 

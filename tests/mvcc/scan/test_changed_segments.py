@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries import key_digest
-from bkctl.mvcc.entries.key_digest import KeySum, SegmentSums
+from bkctl.mvcc.entries.key_digest import KeySum, SegmentBudget, SegmentSums
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan.changed_files import FileState
 from bkctl.mvcc.scan.changed_segments import (
@@ -29,7 +29,7 @@ def test_each_segment_has_the_digest_of_its_keys(most, monkeypatch):
     monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 10)
     rng = random.Random(most)
     keys = [versioned_key(b"%03d" % number, rng.randrange(99)) for number in range(300)]
-    sums, start = SegmentSums(b"", b"z", most), 0
+    sums, start = SegmentSums(b"", b"z", SegmentBudget(most, 256)), 0
     while batch := keys[start : start + rng.randint(1, 15)]:
         sums.add(ByteStrings.of(batch))
         start += len(batch)
@@ -37,6 +37,16 @@ def test_each_segment_has_the_digest_of_its_keys(most, monkeypatch):
     assert min(most, 20) / 2 <= len(segments) <= most
     for segment, end in with_ends(segments, b"{"):
         assert segment.digest == digest([key for key in keys if segment.start <= key < end])
+
+
+@pytest.mark.parametrize(("limit", "count"), [(1, 1), (256, 10)])
+def test_very_large_segment_is_divided_beyond_the_share(limit, count, monkeypatch):
+    monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 2)
+    monkeypatch.setattr(key_digest, "_LARGE_SEGMENT_KEYS", 8)
+    sums = SegmentSums(b"", b"z", SegmentBudget(1, limit))
+    for number in range(80):
+        sums.add(ByteStrings.of([versioned_key(b"%03d" % number, 1)]))
+    assert count <= len(sums.segments()) <= min(limit, count + 1)
 
 
 def test_segments_apply_only_to_the_range_that_they_were_recorded_for():
@@ -66,3 +76,21 @@ def test_unknown_digest_is_not_mistaken_for_one():
 def test_digest_of_an_earlier_release_is_one_segment(file_hash):
     found = decode_segments(digest([b"a"]) + file_hash, b"za", b"zx")
     assert found.segments == (Segment(b"za", digest([b"a"])),)
+
+
+def test_digest_of_a_history_is_not_mistaken_for_that_of_the_visible_keys():
+    found = Segments(0, (Segment(b"za", digest([b"a"]), None, 7),))
+    content = encode_segments(found, b"zx")
+    assert decode_segments(content, b"za", b"zx") == found
+    assert decode_segments(content[:16], b"za", b"zx").segments == (Segment(b"za"),)
+
+
+def test_long_keys_do_not_enlarge_the_report(monkeypatch):
+    monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 1)
+    keys = [versioned_key(b"%03d" % number * 700, 1) for number in range(256)]
+    sums = SegmentSums(b"", b"z", SegmentBudget(256, 256))
+    for key in keys:
+        sums.add(ByteStrings.of([key]))
+    assert sums.segments() == [(b"z", digest(keys))]
+    found = Segments(1, tuple(Segment(key[:-8], digest([key])) for key in keys))
+    assert encode_segments(found, b"{") == digest(keys)
