@@ -24,6 +24,7 @@ from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.ui.terminal import redaction
 from examples.tikv_store import TikvStore
+from tests.maintain.merge.chains import merged, report_of
 from tests.regions.maps import txn_region
 from tests.support.backup_schedule import LONG, Nights, at, store_shows
 from tests.support.handmade_backups import write_record
@@ -334,3 +335,10 @@ def test_other_file_with_the_same_number_is_read(tmp_path, ways):
         nights.store.close()
     assert files[0] == files[1]
     assert ways["other files"] == 1
+
+
+def test_merged_backup_records_only_the_digest(nights):
+    nights.put(b"k06", 15)
+    nights.back_up("two", 20)
+    report = report_of(merged(nights.repository))
+    assert {len(each.digest) for each in report.contents} == {key_digest.SIZE}
