@@ -12,6 +12,10 @@ from bkctl.process.shortage import is_memory_limited
 
 # glibc's M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD (malloc.h), with values in bytes.
 _KEPT = ((-1, 64 << 20), (-2, 16 << 20), (-3, 16 << 20))
+# M_ARENA_MAX. Each background thread would otherwise keep freed memory in a heap of its own.
+_ONE_HEAP = (-8, 1)
+# M_MMAP_THRESHOLD, once the heap is not to grow any more.
+_SEPARATE = (-3, 256 << 10)
 # The memory that all but tiny backups use, in chunks small enough to come from the heap.
 _PIECES, _PIECE = 4, 8 << 20
 
@@ -23,11 +27,22 @@ def keep_memory() -> None:
     """
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):
-        for setting, size in _KEPT:
+        for setting, size in (*_KEPT, _ONE_HEAP):
             library.mallopt(setting, size)
         # Do not spend a limited address space on memory that may never be used.
         if hasattr(mmap, "MADV_HUGEPAGE") and not is_memory_limited():
             _ask_for_huge_pages(library)
+
+
+def limit_growth() -> None:
+    """Let large blocks that do not fit into the heap's free space be mapped separately.
+
+    Work that fragments the heap calls this once it has reached its usual size. Such blocks are
+    slower to allocate, but return to the kernel when they are freed.
+    """
+    library = ctypes.CDLL(None)
+    if hasattr(library, "mallopt"):
+        library.mallopt(*_SEPARATE)
 
 
 def _ask_for_huge_pages(library: ctypes.CDLL) -> None:

@@ -16,6 +16,7 @@ from bkctl.errors import StorageError
 from bkctl.export.formats.arrow import to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
+from bkctl.process import heap
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.shortage import os_error_reason, write_error_advice
@@ -249,6 +250,7 @@ class ParquetFile:
             table = pa.Table.from_batches(self._batches, self._schema)
             self._batches, self._waiting, self._rows = [], 0, 0
             self._writer.write_table(table, row_group_size=len(table))
+            heap.limit_growth()  # buffered row groups fragment the heap
 
 
 class _Sink(Protocol):
