@@ -1,4 +1,4 @@
-"""Sort and search batches of byte strings, and find the common prefixes of neighbours.
+"""Sort, search and compare batches of byte strings, and find common prefixes of neighbours.
 
 Strings of different lengths are padded with zeros for comparison. If they then compare equal, the
 shorter one sorts first.
@@ -10,7 +10,17 @@ from bisect import bisect_left
 
 import numpy as np
 
-from bkctl.codec.strings import I64, U8, ByteStrings, Mask, as_scalars, folded, shared_bytes
+from bkctl.codec.strings import (
+    I64,
+    U8,
+    ByteStrings,
+    Mask,
+    as_scalars,
+    by_length,
+    folded,
+    gather,
+    shared_bytes,
+)
 
 
 def first_differences(rows: U8, others: U8) -> I64:
@@ -77,3 +87,28 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
         place = at[number] = bisect_left(strings, string, int(at[number]))
         is_found[number] = place < len(strings) and strings[place] == string
     return at, is_found
+
+
+def unequal(ours: ByteStrings, theirs: ByteStrings) -> Mask:
+    """Return a mask of the positions at which two batches of as many strings differ."""
+    differs: Mask = ours.lengths != theirs.lengths
+    if differs.any():
+        rest = np.flatnonzero(~differs)
+        differs[rest] = unequal(ours.take(rest), theirs.take(rest))
+        return differs
+    for index, least, most in by_length(ours):
+        one, other = ours.take(index), theirs.take(index)
+        if most is None:
+            pairs = zip(one.views(), other.views(), strict=True)
+            differs[index] = [left.tobytes() != right.tobytes() for left, right in pairs]
+            continue
+        # A prefix and a suffix of fixed lengths cover each string of the group.
+        parts = [(one.starts, other.starts, one.width or least)]
+        if one.width is None:
+            skipped = one.lengths - (most - least)
+            parts.append((one.starts + skipped, other.starts + skipped, most - least))
+        for starts, other_starts, size in parts:
+            mismatches = gather(one.data, starts, size) != gather(other.data, other_starts, size)
+            if mismatches.any():
+                differs[index] |= mismatches.any(axis=1)
+    return differs

@@ -7,6 +7,7 @@ from operator import attrgetter, methodcaller
 from typing import Any
 
 from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
 from bkctl.tikv.deadline import RetryCause
@@ -18,7 +19,7 @@ _FIRST_LIMIT = 64
 _MOST = 4096
 
 Pairs = Iterator[tuple[bytes, bytes]]
-Pages = Iterator[tuple[list[bytes], list[bytes]]]
+Pages = Iterator[tuple[ByteStrings, ByteStrings]]
 """The keys and the values of each non-empty response."""
 
 _KEY, _VALUE, _HAS_ERROR = attrgetter("key"), attrgetter("value"), methodcaller("HasField", "error")
@@ -27,7 +28,7 @@ _KEY, _VALUE, _HAS_ERROR = attrgetter("key"), attrgetter("value"), methodcaller(
 def pairs_of(pages: Pages) -> Pairs:
     """Yield the key-value pairs of responses one by one."""
     for keys, values in pages:
-        yield from zip(keys, values, strict=True)
+        yield from zip(keys.tolist(), values.tolist(), strict=True)
 
 
 def pages_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pages:
@@ -81,8 +82,8 @@ def _pages(
                 raise ClusterError(f"TiKV rejected a read: {what}")
             deadline.wait(RetryCause.BUSY, f"a read is blocked by a transaction: {what}")
             continue
-        keys, values = list(map(_KEY, pairs)), list(map(_VALUE, pairs))
-        if keys:
+        keys, values = (ByteStrings.of(list(map(field, pairs))) for field in (_KEY, _VALUE))
+        if pairs:
             yield keys, values
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
         if len(pairs) < limit:
@@ -90,8 +91,8 @@ def _pages(
             if not key or (end and key >= end):
                 return
             continue
-        key = keys[-1] + b"\0"
-        size = (sum(map(len, keys)) + sum(map(len, values))) // len(pairs) + 1
+        key = keys[len(keys) - 1] + b"\0"
+        size = (len(keys.data) + len(values.data)) // len(pairs) + 1
         limit = max(1, min(_MOST, limit * 4, _PIECE_BYTES // size))
 
 

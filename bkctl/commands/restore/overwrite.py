@@ -38,6 +38,7 @@ def put_back(
 
     A dry run only counts the keys that would change. Return the exit code, which is always 0.
     """
+    from bkctl.process.heap import keep_memory
     from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.progress.transfer import TransferLine
 
@@ -48,6 +49,7 @@ def put_back(
         )
     if request.into_nonempty:
         raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
+    keep_memory()
     line = TransferLine(progress.value)
     try:
         result = put_keys_back(

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, ByteStrings, Mask, as_scalars, by_length, gather
+from bkctl.codec.sorted_strings import unequal
+from bkctl.codec.strings import I64, ByteStrings, Mask, as_scalars
 
 # Keys are sorted in a matrix as wide as the longest key, unless that is this many times their size.
 _MAX_PADDING = 8
@@ -69,31 +70,6 @@ def sort_keys(keys: ByteStrings) -> tuple[I64, Mask]:
     strings = strings[order]
     is_first[1:] = strings[1:] != strings[:-1]
     return order, is_first
-
-
-def unequal(ours: ByteStrings, theirs: ByteStrings) -> Mask:
-    """Return a mask of the positions at which two batches of as many strings differ."""
-    differs: Mask = ours.lengths != theirs.lengths
-    if differs.any():
-        rest = np.flatnonzero(~differs)
-        differs[rest] = unequal(ours.take(rest), theirs.take(rest))
-        return differs
-    for index, least, most in by_length(ours):
-        one, other = ours.take(index), theirs.take(index)
-        if most is None:
-            pairs = zip(one.views(), other.views(), strict=True)
-            differs[index] = [left.tobytes() != right.tobytes() for left, right in pairs]
-            continue
-        # A prefix and a suffix of fixed lengths cover each string of the group.
-        parts = [(one.starts, other.starts, one.width or least)]
-        if one.width is None:
-            skipped = one.lengths - (most - least)
-            parts.append((one.starts + skipped, other.starts + skipped, most - least))
-        for starts, other_starts, size in parts:
-            mismatches = gather(one.data, starts, size) != gather(other.data, other_starts, size)
-            if mismatches.any():
-                differs[index] |= mismatches.any(axis=1)
-    return differs
 
 
 def without_identical(ours: Batch, theirs: Batch) -> tuple[Batch, Batch]:

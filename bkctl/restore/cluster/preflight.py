@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.maintain.check.file import WRITE
@@ -101,7 +100,7 @@ class Reader(Struct, frozen=True):
     def batches(self, start: bytes, end: bytes) -> Iterator[PairBatch]:
         """Yield the same key-value pairs as `pairs`, in non-empty batches."""
         for keys, values in self._pages(start, end):
-            yield PairBatch.of_columns(ByteStrings.of(keys), ByteStrings.of(values))
+            yield PairBatch.of_columns(keys, values)
 
     def _pages(self, start: bytes, end: bytes) -> Pages:
         layout = self.layout

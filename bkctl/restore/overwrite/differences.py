@@ -9,8 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.batch_join import aligned
-from bkctl.codec.sorted_strings import search
-from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.codec.sorted_strings import search, unequal
+from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.repository.read.pair_batches import PairBatch
 
 
@@ -49,9 +49,9 @@ def differences(
     for step in aligned([in_backup, in_cluster]):
         saved, current = step.get(0), step.get(1)
         if saved is not None and current is not None:
-            at, is_found = search(current.keys, saved.keys)
+            at, is_found = _positions(current.keys, saved.keys)
             is_equal, is_kept = is_found.copy(), np.zeros(len(current), np.bool_)
-            is_equal[is_found] = _equal(
+            is_equal[is_found] = ~unequal(
                 saved.values.take(is_found), current.values.take(at[is_found])
             )
             is_kept[at[is_found]] = True
@@ -68,12 +68,8 @@ def differences(
             yield saved
 
 
-def _equal(left: ByteStrings, right: ByteStrings) -> Mask:
-    """Return for each position whether two batches have the same string there."""
-    is_equal: Mask = left.lengths == right.lengths
-    places = np.flatnonzero(is_equal & (left.lengths > 0))
-    left, right = left.take(places), right.take(places)
-    differs = left.side_by_side() != right.side_by_side()
-    if differs.any():
-        is_equal[places] = ~np.logical_or.reduceat(differs, np.cumsum(left.lengths) - left.lengths)
-    return is_equal
+def _positions(keys: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
+    """Return the result of `search`, which is not needed if both batches have the same keys."""
+    if len(keys) == len(sought) and not unequal(keys, sought).any():
+        return np.arange(len(keys)), np.ones(len(keys), np.bool_)
+    return search(keys, sought)
