@@ -8,8 +8,9 @@ from collections.abc import Iterable
 
 import pytest
 
+from bkctl.codec.sorted_strings import unequal
 from bkctl.codec.strings import ByteStrings
-from bkctl.maintain.compare.batches import Batch, sort_keys, unequal, without_identical
+from bkctl.maintain.compare.batches import Batch, sort_keys, without_identical
 from tests.support.soak import rounds
 
 Record = tuple[bytes, bytes]
