@@ -68,7 +68,7 @@ quorum; 8 finished, but corruption left some keys lost or uncertain;
 
 COMMANDS = {
     "backup": "Take a full or incremental backup of TiKV stores.",
-    "bench": "Measure backup speed on this machine.",
+    "bench": "Measure the speed of backup and restore on this machine.",
     "changes": "List the transactions and row changes of a time range.",
     "completion": "Print a tab completion script for bash, zsh or fish.",
     "copy": "Copy backups and their base backups to another repository.",
