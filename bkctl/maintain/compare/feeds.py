@@ -20,7 +20,8 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.sst.check.validation import BATCH_BYTES, validated_records
+from bkctl.sst.check.validated_records import validated_records
+from bkctl.sst.check.validation import BATCH_BYTES
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError

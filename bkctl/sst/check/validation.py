@@ -120,30 +120,6 @@ def validated_index(
     return SstCheck(sst, FirstDamage(sst.name), damaged_filters=damaged_filters).index()
 
 
-def validated_records(
-    sst: SstReader, lower: bytes, upper: bytes, batch_bytes: int
-) -> Iterator[BlockRecords]:
-    """Validate and yield the records of the data blocks that may hold keys in `[lower, upper)`.
-
-    A batch has about `batch_bytes` uncompressed bytes. Raise CorruptionError at the first problem
-    in these blocks, in the block after them, or in the file's metadata.
-    """
-    check = SstCheck(sst, FirstDamage(sst.name))
-
-    def overlapping() -> Iterator[IndexEntry]:
-        entries = check.index()
-        for entry in entries:
-            if entry.separator >= lower:
-                yield entry
-            if entry.separator >= upper:
-                # Only the next block's keys can show that this separator is too high.
-                yield from islice(entries, 1)
-                return
-
-    sst.check_values_only()
-    return check.records(overlapping(), batch_bytes)
-
-
 class _Place(Struct, frozen=True, order=True):
     """The byte range of a block, including its trailer, and the block's name."""
 

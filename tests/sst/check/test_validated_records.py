@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.check.validation import BATCH_BYTES, BlockRecords, validated_records
+from bkctl.sst.check.validated_records import validated_records
+from bkctl.sst.check.validation import BATCH_BYTES, BlockRecords
 from bkctl.sst.read import batch_decoder
 from bkctl.sst.read.reader import SstReader
 from tests.sst.table_builder import BytesReader, TableBuilder, encode_block, internal, varints
@@ -40,11 +41,12 @@ def test_blocks_after_a_batch_that_cannot_be_decoded_are_still_batched(
     assert len(batches_with_one_long_key(length)) < 10
 
 
-def test_a_separator_that_is_too_high_does_not_hide_the_next_blocks() -> None:
+@pytest.mark.parametrize("separators", [(b"{x", b"{y"), (b"a", b"zb"), (b"a", b"b")])
+def test_a_wrong_separator_does_not_hide_blocks(separators: tuple[bytes, bytes]) -> None:
     builder = TableBuilder()
     blocks = [[(internal(key), b"v")] for key in (b"za", b"zb")]
     index = []
-    for block, separator in zip(blocks, (b"{x", b"{y"), strict=True):
+    for block, separator in zip(blocks, separators, strict=True):
         handle = builder.add(encode_block(block))
         index.append((internal(separator), varints(handle.offset, handle.size)))
     with pytest.raises(CorruptionError, match="outside the range that the index gives"):
