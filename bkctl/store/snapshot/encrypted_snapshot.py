@@ -156,14 +156,14 @@ class EncryptedSnapshot(StoreSnapshot):
         for file in state.live_files:
             if file.name not in self.lost:
                 end = max(0, file.size - _MAGIC_SIZE)
-                is_plain = is_magic(self._held.read(file.name, end, _MAGIC_SIZE))
+                is_plain = is_magic(self.held.read(file.name, end, _MAGIC_SIZE))
                 path = self.source / file.name
                 if why := self._find_key(path, file.name, "SST file", is_plain=is_plain):
-                    self._held.give_up(file.name, why)
+                    self.held.give_up(file.name, why)
         for blob in self.blob_files:
             from bkctl.store.titan.blob_file import is_blob_file  # it brings numpy
 
-            is_plain = is_blob_file(self._blobs.held.read(blob.name, 0, _MAGIC_SIZE))
+            is_plain = is_blob_file(self.held_blobs.read(blob.name, 0, _MAGIC_SIZE))
             path, name = self._blobs.folder / blob.name, f"{FOLDER}/{blob.name}"
             if why := self._find_key(path, name, "blob file", is_plain=is_plain):
                 self._blobs.give_up(blob, why)

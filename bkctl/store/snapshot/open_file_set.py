@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,13 +26,12 @@ from bkctl.errors import CorruptionError
 from bkctl.store.datadir.open_and_link import (
     allow_descriptors,
     current,
-    link_open,
     manifest_name,
-    open_sized,
     opened_manifest,
     read_file_chunks,
     size_of,
 )
+from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, read_titan_manifest
 
 if TYPE_CHECKING:
@@ -107,62 +106,6 @@ def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionErr
         f"{path}: not a valid unencrypted {what}, and {at_rest.path} has no entry for it: one of "
         "the two files is corrupt, or they were copied at different times"
     )
-
-
-class HeldFiles:
-    """Keeps files of a store directory open, so that they stay readable if TiKV deletes them."""
-
-    def __init__(self, folder: Path, *, salvages: bool) -> None:
-        """Create an empty set of open files for the directory `folder`.
-
-        If `salvages` is true, a file that is missing or has the wrong size causes no error, and is
-        recorded in the attribute `lost` instead.
-        """
-        self._folder, self._salvages = folder, salvages
-        self._descriptors: dict[str, int] = {}
-        self.lost: dict[str, str] = {}
-        """The reason for each file that could not be opened, by file name."""
-
-    def hold(self, wanted: Mapping[str, tuple[int, str]]) -> None:
-        """Open the `wanted` files and close all others.
-
-        `wanted` maps each name to its expected size and a description of its MANIFEST entry. Raise
-        CorruptionError if a file is missing or has another size, SourceError if it is unreadable.
-        """
-        for name in self._descriptors.keys() - wanted.keys():
-            os.close(self._descriptors.pop(name))
-        self.lost.clear()
-        for name, (size, named) in wanted.items():
-            if name not in self._descriptors:
-                try:
-                    self._descriptors[name] = open_sized(self._folder / name, size, named)
-                except CorruptionError as e:
-                    if not self._salvages:
-                        raise
-                    self.lost[name] = str(e)
-
-    def give_up(self, name: str, why: str) -> None:
-        """Close an open file that turned out to be unreadable, and record it in `lost`."""
-        os.close(self._descriptors.pop(name))
-        self.lost[name] = why
-
-    def read(self, name: str, offset: int, length: int) -> bytes:
-        """Return `length` raw, undecrypted bytes at `offset` of an open file."""
-        return os.pread(self._descriptors[name], length, offset)
-
-    def deleted_bytes(self) -> int:
-        """Return the size of the open files that have been deleted from the store."""
-        found = map(os.fstat, self._descriptors.values())
-        return sum(status.st_size for status in found if status.st_nlink == 0)
-
-    def link_into(self, folder: Path) -> None:
-        """Create a link in `folder` to each open file; raise OSError or SourceError on failure."""
-        for name, descriptor in self._descriptors.items():
-            link_open(folder / name, descriptor, self._folder / name)
-
-    def close(self) -> None:
-        """Close all files; safe to call twice."""
-        self.hold({})
 
 
 class BlobPins:

@@ -48,7 +48,8 @@ from bkctl.store.format.manifest import LiveFile, ManifestState, outline, read_m
 from bkctl.store.format.manifest_writer import without_files
 from bkctl.store.format.version_state import FAMILY, Lineage
 from bkctl.store.format.wal_files import OpenLog, close_logs
-from bkctl.store.snapshot.open_file_set import BlobPins, HeldFiles, NamedManifest
+from bkctl.store.snapshot.held_files import HeldFiles
+from bkctl.store.snapshot.open_file_set import BlobPins, NamedManifest
 from bkctl.store.snapshot.wal_copies import WalCopies
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
@@ -71,6 +72,7 @@ class StoreSnapshot:
     - `manifest`: the path of the store's own MANIFEST, for messages.
     - `unknown_files`: the SST files in the store that its MANIFEST never mentions.
     - `is_live`: whether another process had the store open.
+    - `held`, `held_blobs`: the SST and blob files that are held open.
     """
 
     manifest: Path
@@ -106,10 +108,11 @@ class StoreSnapshot:
         self._layout, self._point_in_time = layout, point_in_time
         # The encryption keys of the files in `db_dir`.
         self._keys: dict[str, FileKey] = {}
-        self._held = HeldFiles(layout.db_dir, salvages=salvages)
+        self.held = HeldFiles(layout.db_dir, salvages=salvages)
         self._blobs = BlobPins(
             layout.db_dir, layout.at_rest, point_in_time=point_in_time, salvages=salvages
         )
+        self.held_blobs = self._blobs.held
         self.damage = DamageLog()
         self.damage.repairs += layout.repairs
         self._wals = WalCopies(layout, self.damage, point_in_time=point_in_time, salvages=salvages)
@@ -153,8 +156,8 @@ class StoreSnapshot:
 
     def close(self) -> None:
         """Close the store's files and remove the snapshot directory; safe to call twice."""
-        self._held.close()
-        self._blobs.held.close()
+        self.held.close()
+        self.held_blobs.close()
         forget_cancellation(self.folder)
         self._folder.close()
 
@@ -185,7 +188,7 @@ class StoreSnapshot:
 
     def held_back_bytes(self) -> int:
         """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
-        return self._held.deleted_bytes() + self._blobs.held.deleted_bytes()
+        return self.held.deleted_bytes() + self.held_blobs.deleted_bytes()
 
     @property
     def folder(self) -> Path:
@@ -215,7 +218,7 @@ class StoreSnapshot:
     @property
     def lost(self) -> dict[str, str]:
         """A mapping from the name of each SST file that could not be opened to the reason."""
-        return self._held.lost
+        return self.held.lost
 
     @property
     def lost_blobs(self) -> dict[BlobFileMeta, str]:
@@ -346,7 +349,7 @@ class StoreSnapshot:
         count = len(state.live_files) + len(self.blob_files)
         allow_descriptors(count, self.source, "SST and blob files")
         listed = "the MANIFEST lists this file"
-        self._held.hold(
+        self.held.hold(
             {
                 file.name: (file.size, f"{listed} ({file.size} bytes, column family {file.family})")
                 for file in state.live_files
@@ -376,7 +379,7 @@ class StoreSnapshot:
             shutil.rmtree(self.db_dir)
             self.db_dir.mkdir()
             # Link only live files: RocksDB may reuse other numbers for the snapshot's new files.
-            self._held.link_into(self.db_dir)
+            self.held.link_into(self.db_dir)
             self._blobs.link_into(self.db_dir)
             copy_prefix(descriptor, self.db_dir / manifest.path.name, manifest.size)
             self._name_manifest(self.db_dir, manifest.path.name)

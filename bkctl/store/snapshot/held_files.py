@@ -1,0 +1,70 @@
+"""Keep files of a store open, so that they stay readable after TiKV deletes them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from bkctl.errors import CorruptionError
+from bkctl.store.datadir.open_and_link import link_open, open_sized
+
+
+class HeldFiles:
+    """Keeps files of a store directory open, so that they stay readable if TiKV deletes them."""
+
+    def __init__(self, folder: Path, *, salvages: bool) -> None:
+        """Create an empty set of open files for the directory `folder`.
+
+        If `salvages` is true, a file that is missing or has the wrong size causes no error, and is
+        recorded in the attribute `lost` instead.
+        """
+        self._folder, self._salvages = folder, salvages
+        self._descriptors: dict[str, int] = {}
+        self.lost: dict[str, str] = {}
+        """The reason for each file that could not be opened, by file name."""
+
+    def hold(self, wanted: Mapping[str, tuple[int, str]]) -> None:
+        """Open the `wanted` files and close all others.
+
+        `wanted` maps each name to its expected size and a description of its MANIFEST entry. Raise
+        CorruptionError if a file is missing or has another size, SourceError if it is unreadable.
+        """
+        for name in self._descriptors.keys() - wanted.keys():
+            os.close(self._descriptors.pop(name))
+        self.lost.clear()
+        self.add(wanted)
+
+    def add(self, wanted: Mapping[str, tuple[int, str]]) -> None:
+        """Open the `wanted` files like `hold`, but keep all others open."""
+        for name, (size, named) in wanted.items():
+            if name not in self._descriptors:
+                try:
+                    self._descriptors[name] = open_sized(self._folder / name, size, named)
+                except CorruptionError as e:
+                    if not self._salvages:
+                        raise
+                    self.lost[name] = str(e)
+
+    def give_up(self, name: str, why: str) -> None:
+        """Close an open file that turned out to be unreadable, and record it in `lost`."""
+        os.close(self._descriptors.pop(name))
+        self.lost[name] = why
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        """Return `length` raw, undecrypted bytes at `offset` of an open file."""
+        return os.pread(self._descriptors[name], length, offset)
+
+    def deleted_bytes(self) -> int:
+        """Return the size of the open files that have been deleted from the store."""
+        found = map(os.fstat, self._descriptors.values())
+        return sum(status.st_size for status in found if status.st_nlink == 0)
+
+    def link_into(self, folder: Path) -> None:
+        """Create a link in `folder` to each open file; raise OSError or SourceError on failure."""
+        for name, descriptor in self._descriptors.items():
+            link_open(folder / name, descriptor, self._folder / name)
+
+    def close(self) -> None:
+        """Close all files; safe to call twice."""
+        self.hold({})
