@@ -90,6 +90,20 @@ class StorageError(BkctlError):
     kind = "storage"
 
 
+class ShortageError(BkctlError):
+    """This host ran out of a resource: file descriptors, memory, threads or temporary space.
+
+    It says nothing about the data that was being read. It is therefore neither a SourceError nor a
+    StorageError, which code that salvages data may record as damage.
+    """
+
+
+class TempSpaceError(ShortageError):
+    """Temporary files do not fit in their directory, or cannot be created there."""
+
+    kind = "storage"
+
+
 class RangesFailedError(BkctlError):
     """Some key ranges could not be backed up, so the backup was not finalized.
 
