@@ -127,7 +127,6 @@ def take_backup(
     with (
         RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
         _open_repository(request, opened.stores, context) as (storage, lock),
-        request.gc_hold or contextlib.nullcontext(),
     ):
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         requested_scope = _with_named_keys(request, opened, store_id, context)
@@ -370,6 +369,8 @@ def protect_from_gc(
     there is no base backup to compare with.
     """
     if scope.has_plain_keys:
+        if request.gc_hold is not None:
+            request.gc_hold.release()
         return ""  # GC does not apply to key-value pairs without versions
     may_compare = bool(base.name)
     start_ts = scope.start_ts

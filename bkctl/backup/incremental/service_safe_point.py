@@ -8,10 +8,11 @@ snapshot taken before that contains them all. Sources: br's `StartServiceSafePoi
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from bkctl.backup.incremental.base_selection import check_gc_safe_point
@@ -37,9 +38,10 @@ _CANNOT_SET_SAFE_POINT_WARNING = (
 class GcHold:
     """A context manager that sets a service GC safe point in PD to protect a backup from GC.
 
-    Call `begin` to set the safe point. It expires `seconds` after the `with` statement ends, by
-    PD's clock. If PD cannot set it, the backup continues unprotected and `notify` receives a
-    warning.
+    Call `reserve` before the stores are opened, and `begin` once the time range is final. After
+    `begin`, the safe point expires `seconds` after the `with` statement ends, by PD's clock; before
+    it, there is nothing to resume, so the safe point is removed. If PD cannot set it, the backup
+    continues unprotected and `notify` receives a warning.
     """
 
     def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
@@ -47,9 +49,9 @@ class GcHold:
         self._service = f"bkctl-{uuid.uuid4()}"
         self._window = (0, 0)
         self._point, self._held_until = 0, 0.0
-        self._is_from_start = False
+        self._is_reserved = self._has_begun = self._is_set = self._is_from_start = False
         self._pd: PdClient | None = None
-        self._ended, self._lock = threading.Event(), threading.Lock()
+        self._ended, self._lock = threading.Event(), threading.RLock()
         self._thread = threading.Thread(target=self._renew, daemon=True, name="gc-hold")
 
     @property
@@ -59,8 +61,8 @@ class GcHold:
 
     @property
     def is_set(self) -> bool:
-        """Whether PD has accepted the safe point."""
-        return self._thread.ident is not None
+        """Whether PD has accepted the safe point for the time range that `begin` was given."""
+        return self._is_set
 
     def __enter__(self) -> Self:
         return self
@@ -74,6 +76,9 @@ class GcHold:
                 return
             with self._pd.ending():
                 self._thread.join()
+            if not self._is_set:
+                self.release()
+                return
             try:
                 self._pd.hold_gc(self._service, self._point, self._seconds)
             except ClusterError as e:
@@ -81,7 +86,38 @@ class GcHold:
                     "cannot extend the service GC safe point to --gc-ttl, so it expires within "
                     f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
                     f"backup needs: {e}"
+                    if self._seconds
+                    else "cannot remove the service GC safe point, which expires in "
+                    f"{HELD_SECONDS} s: {e}"
                 )
+
+    def reserve(self, timestamps: Iterable[int]) -> int:
+        """Hold back GC at the oldest of `timestamps` that it has not passed, until `begin`.
+
+        An earlier reservation stays if it is older, and zeros are ignored. Return PD's cluster ID,
+        or 0 if PD is unavailable. Problems are left for `begin` to report.
+        """
+        try:
+            pd = self._connect()
+            with self._lock:
+                lowest = 0
+                for ts in sorted(filter(None, timestamps)):
+                    while ts >= lowest and not (self._is_reserved and self._point <= ts):
+                        point = max(ts - 1, lowest)
+                        if (lowest := pd.hold_gc(self._service, point, HELD_SECONDS)) <= point:
+                            self._point, self._is_reserved = point, True
+                            self._keep_renewing()
+        except (ClusterError, UsageError):
+            return 0
+        return pd.cluster_id
+
+    def release(self) -> None:
+        """Remove the safe point that `reserve` has set, if `begin` has not taken it over."""
+        with self._lock:
+            if self._is_reserved and self._pd is not None:
+                self._is_reserved = False
+                with contextlib.suppress(ClusterError):  # It also expires by itself.
+                    self._pd.hold_gc(self._service, self._point, 0)
 
     def begin(
         self, cluster_id: int, start_ts: int, end_ts: int, *, may_compare: bool = False
@@ -95,18 +131,17 @@ class GcHold:
         `end_ts`. There is one exception: with `may_compare`, changes can be found by comparing with
         the base backup, so GC may have passed `start_ts`. Only `end_ts` is then protected.
         """
-        if self._pd is not None:
+        if self._has_begun:
             return self._is_from_start
-        from bkctl.tikv.pd import PdClient
-
+        self._has_begun = True
         try:
-            self._pd = PdClient(self._cluster.pd, self._cluster.tls, seconds=_PD_SECONDS)
+            pd = self._connect()
         except UsageError as e:
             self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
             return False
-        if cluster_id and self._pd.cluster_id != cluster_id:
+        if cluster_id and pd.cluster_id != cluster_id:
             raise UsageError(
-                f"--pd {self._cluster.pd} belongs to cluster {self._pd.cluster_id}, but the store "
+                f"--pd {self._cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
                 f"belongs to cluster {cluster_id}; specify the PD of the store's cluster"
             )
         try:
@@ -119,21 +154,39 @@ class GcHold:
         except ClusterError as e:
             self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
             return False
-        self._thread.start()
+        self._is_set, self._is_reserved = True, False
+        self._keep_renewing()
         return self._is_from_start
+
+    def _connect(self) -> PdClient:
+        from bkctl.tikv.pd import PdClient
+
+        if self._pd is None:
+            self._pd = PdClient(self._cluster.pd, self._cluster.tls, seconds=_PD_SECONDS)
+        return self._pd
+
+    def _keep_renewing(self) -> None:
+        if self._thread.ident is None:
+            self._thread.start()
 
     def _hold_from(self, start_ts: int, end_ts: int) -> None:
         assert self._pd is not None
-        self._window, self._point = (start_ts, end_ts), max(0, (start_ts or end_ts) - 1)
-        self._hold()
-        # Some GC implementations ignore service safe points.
-        check_gc_safe_point(self._pd.gc_safe_point(), start_ts, end_ts)
+        with self._lock:
+            reserved = self._point
+            self._window, self._point = (start_ts, end_ts), max(0, (start_ts or end_ts) - 1)
+            try:
+                self._hold()
+                # Some GC implementations ignore service safe points.
+                check_gc_safe_point(self._pd.gc_safe_point(), start_ts, end_ts)
+            except (ClusterError, UsageError):
+                self._point = reserved
+                raise
 
     def confirm(self) -> None:
         """Check that the safe point still protects a new store snapshot; raise
         ClusterError if not.
         """
-        if self._thread.ident is None or time.monotonic() < self._held_until:
+        if not self._is_set or time.monotonic() < self._held_until:
             return
         try:
             self._hold()
@@ -166,7 +219,11 @@ class GcHold:
     def _renew(self) -> None:
         while not self._ended.wait(HELD_SECONDS / 3):
             try:
-                self._hold()
+                with self._lock:
+                    if self._is_set:
+                        self._hold()
+                    elif self._is_reserved:
+                        self._connect().hold_gc(self._service, self._point, HELD_SECONDS)
             except (ClusterError, UsageError) as e:
                 if not self._ended.is_set():
                     self._notify(f"cannot renew the service GC safe point in PD: {e}")

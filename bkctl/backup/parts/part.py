@@ -111,8 +111,7 @@ def take_store_backup(
     `request.cluster` has resolved the locks. Raise the same errors as `take_backup`.
     """
     check_request(request)
-    with request.gc_hold or contextlib.nullcontext():
-        return take_share(request, listener, is_cancelled, notify, Attempt(timeout))
+    return take_share(request, listener, is_cancelled, notify, Attempt(timeout))
 
 
 def take_share(

@@ -11,7 +11,6 @@ A store that comes too late opens a round that nobody joins. It then withdraws t
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable
 
@@ -77,7 +76,7 @@ def take_round(
     """
     check_request(request, in_round=True)
     request = replace(request, wait_lock=max(request.wait_lock, _LOCK_SECONDS))
-    with request.gc_hold or contextlib.nullcontext(), open_shared(request, listener) as storage:
+    with open_shared(request, listener) as storage:
         joined = open_round(request, storage, timeout.seconds, is_cancelled)
         joined = replace(joined, request=_settled(joined.request, notify))
         member = _Member(joined, listener, timeout, is_cancelled, notify)

@@ -74,6 +74,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         naming_region_map(options.regions_from),
     ):
         from bkctl.backup.plan.damaged_store import check_salvage
+        from bkctl.backup.plan.early_hold import holding_gc
         from bkctl.commands.backup.run import Reporting, run_backup, run_part
         from bkctl.storage.url import load_backend
 
@@ -91,9 +92,11 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
                     "--part backs up a store on this machine and cannot be used with --executor; "
                     "remove --executor"
                 )
-            run_part(request, parts.wait, reporting, in_round=options.window.ends_by_clock)
+            in_round = options.window.ends_by_clock
+            with holding_gc(request, in_round=in_round):
+                run_part(request, parts.wait, reporting, in_round=in_round)
             return
-        with executor_for(remote, request, jobs) as workers:
+        with holding_gc(request), executor_for(remote, request, jobs) as workers:
             run_backup(request, workers, reporting)
 
 

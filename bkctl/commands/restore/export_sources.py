@@ -167,22 +167,26 @@ def with_running_cluster(
 ) -> BackupRequest:
     """Return the settings for reading stores, extended to use the PD of their cluster, if any.
 
-    The cluster then resolves transaction locks, and supplies the timestamp of an export as of now.
+    The cluster then resolves transaction locks, holds back GC during the export, and supplies the
+    timestamp of an export as of now.
     """
     if pd is None or stores.scope.is_raw:
         return stores
     from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
     from bkctl.backup.dispatch.resolve_locks import OnlineCluster
+    from bkctl.backup.incremental.service_safe_point import GcHold
     from bkctl.tikv.settled_tso import take_settled_tso
 
     scope, is_now = stores.scope, request.is_now and not request.resume
     settled = take_settled_tso(pd, tls, options.notify, not_before=0 if is_now else scope.end_ts)
     if settled is not None and is_now:
         scope = structs.replace(scope, end_ts=settled.ts)
+    cluster = OnlineCluster(pd, tls, settled=settled)
     return structs.replace(
         stores,
         scope=scope,
-        cluster=OnlineCluster(pd, tls, settled=settled),
+        cluster=cluster,
+        gc_hold=None if settled is None else GcHold(cluster, 0, options.notify),
         resolve_locks=True,
         wait_locks=Timeout(DEFAULT_LOCK_WAIT_SECONDS),
     )

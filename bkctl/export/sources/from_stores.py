@@ -21,6 +21,7 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
 from bkctl.backup.plan.damaged_store import digest_of_keys, find_corruption_losses
+from bkctl.backup.plan.early_hold import holding_gc
 from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
@@ -77,6 +78,7 @@ class StoreContents:
         self.notes = list(check_mode(stores, scope))
         try:
             check_has_versions(stores, scope)
+            _hold_gc(request, stores)
         except GcPassedError as e:
             request = accept_gc_passed(request, e)
         found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
@@ -233,7 +235,10 @@ def store_contents(
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
-    with RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened:
+    with (
+        holding_gc(request),
+        RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
+    ):
         contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
         with contextlib.closing(contents):
             yield contents
@@ -277,6 +282,20 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
         yield (
             f"{stores.path}: the store may also have RawKV data; export that separately with --raw"
         )
+
+
+def _hold_gc(request: BackupRequest, stores: Stores) -> None:
+    """Keep GC from the export's timestamp, if there is a PD; raise GcPassedError if it is late."""
+    if request.gc_hold is None:
+        return
+    try:
+        request.gc_hold.begin(stores.ident.cluster_id, 0, request.scope.end_ts)
+    except GcPassedError:
+        raise GcPassedError(
+            f"{stores.path}: cannot export as of {format_ts(request.scope.end_ts)}: the GC safe "
+            "point in PD is later, so older row versions may have been garbage-collected. Specify "
+            "a later --at, or export a backup from that time"
+        ) from None
 
 
 def check_has_versions(stores: Stores, scope: Scope) -> None:
