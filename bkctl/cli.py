@@ -200,6 +200,8 @@ class BkctlGroup(TyperGroup):
         _open_missing_streams()
         log.use(log.LogFormat.JSON if ctx.meta["bkctl.json"] else log.LogFormat.TEXT)
         log.set_log_file(None)
+        log.forget_warnings()
+        quiet.end(went_well=True)
         naming.use(None)
         redaction.use(False)
         with private_files(), error_boundary():

@@ -16,6 +16,7 @@ from bkctl.commands.options.raw_kv import Raw
 from bkctl.commands.options.region_map import RegionMapFrom
 from bkctl.commands.options.time_range import Window
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.process.files.access import users_own_files
 from bkctl.process.files.small import read_small
 from bkctl.ui.terminal.output import Page, print_json
@@ -307,7 +308,7 @@ def _named_stores(values: Sequence[Path]) -> dict[str, Path]:
 def _watcher(mode: str) -> SilentWatcher:
     from bkctl.bench.progress import make_watcher
 
-    return make_watcher(mode, sys.stderr, options.notify)
+    return make_watcher(mode, sys.stderr, lambda note: options.notify(Routine(note)))
 
 
 def _check_writable(path: Path | None) -> None:

@@ -31,7 +31,7 @@ from bkctl.export.output.destination import Destination, Wide
 from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.export.sources.source import Contents
 from bkctl.export.sources.task import ExportTask
-from bkctl.process.events import Listener
+from bkctl.process.events import Listener, Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
@@ -188,7 +188,7 @@ class _ExportRun:
             for table_id, columns in found.items():
                 wide[table_id] = wide.get(table_id, frozenset()) | columns
                 if not self.tables.lacks_schema(TablePart(table_id)):
-                    notify(_describe_widened(tables[table_id], columns))
+                    notify(Routine(_describe_widened(tables[table_id], columns)))
             stems = {tables[each].stem for each in found if each in tables}
             self._destination.remove(file.name for file in files if file.cf in stems)
             result, files = self._run_once(executor, wide, notify)

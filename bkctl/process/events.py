@@ -15,6 +15,16 @@ from typing import Protocol
 from msgspec import Struct
 
 
+class Routine(str):
+    """A message for a `notify` callback about a normal event, such as a wait for a lock.
+
+    Any other message for `notify` is a warning: it needs a person, so --warnings-only prints it and
+    the metrics count it.
+    """
+
+    __slots__ = ()
+
+
 class JobRegion(Protocol):
     """The Region of a key range that is being processed, as reported to progress listeners."""
 

@@ -18,6 +18,7 @@ from msgspec import Struct
 from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process.events import Routine
 from bkctl.security import Tls
 from bkctl.tikv.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.tikv.store_states import StoreStates, fetch_store_states
@@ -86,10 +87,12 @@ def _settle(
                 return
             if pause >= _LONGEST_PAUSE / 2 and not is_announced:
                 is_announced = True
-                notify(
+                store = next((each for each in left if problems[each] != _WRITING), left[0])
+                message = (
                     f"waiting up to {physical_ms(IN_FLIGHT) // 1000} s for commits that may be in "
-                    f"flight on store {left[0].id} at {left[0].address}: {problems[left[0]]}"
+                    f"flight on store {store.id} at {store.address}: {problems[store]}"
                 )
+                notify(Routine(message) if problems[store] == _WRITING else message)
             pd.wait(pause)
             pause = min(pause * 2, _LONGEST_PAUSE)
 

@@ -22,6 +22,7 @@ from bkctl.backup.dispatch.lock_retry import Again, Timeout, wait_for_locks
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.mvcc.format.lock import LOCK_REMEDY
+from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
     from bkctl.security import Tls
@@ -123,8 +124,10 @@ class AskCluster(Struct, frozen=True):
                 if resolver.ended:
                     what = "transaction" if resolver.ended == 1 else "transactions"
                     self.notify(
-                        f"the cluster resolved the locks of {resolver.ended} {what} abandoned by "
-                        "clients"
+                        Routine(
+                            f"the cluster resolved the locks of {resolver.ended} {what} "
+                            "abandoned by clients"
+                        )
                     )
                 return answers
         except BkctlError as e:

@@ -31,6 +31,7 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, GcPassedError, UsageError
+from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.storage.base import Storage
@@ -285,8 +286,10 @@ class _StateFiles:
             return self.folder.read_state(self.store_id)
         except CorruptionError as e:
             self._notify(
-                f"{e}; this run replaces the store's unreadable state file in the backup, so "
-                "no action is needed"
+                Routine(
+                    f"{e}; this run replaces the store's unreadable state file in the backup, so "
+                    "no action is needed"
+                )
             )
             return None
 

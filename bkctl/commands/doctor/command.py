@@ -32,6 +32,7 @@ from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.errors import CancelledError, UsageError
+from bkctl.process.events import Routine
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -157,7 +158,7 @@ def _examine(
 
     def try_out(rescue: Rescue) -> Trial:
         how = "with" if rescue.skips_damaged else "without"
-        notify(f"trying a backup {how} --skip-damaged; its files are discarded")
+        notify(Routine(f"trying a backup {how} --skip-damaged; its files are discarded"))
         listener = make_listener(progress.value, says_why=False)
         try:
             request = options_of(rescue).request(None, jobs)
@@ -168,7 +169,7 @@ def _examine(
     with stop_on_signal() as stop:
         checks = []
         for store in stores:
-            notify(f"checking the files of {store.path}")
+            notify(Routine(f"checking the files of {store.path}"))
             checks.append(check_store(store, stop.is_asked))
             if stop.is_asked():
                 raise CancelledError(stop.signum)

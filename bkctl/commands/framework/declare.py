@@ -15,6 +15,7 @@ import typer
 from bkctl.codec.tso import is_relative_timestamp, parse_timestamp
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.ui.terminal import log
 
 _T = TypeVar("_T")
@@ -148,5 +149,5 @@ def parse_rate_limit(text: str | None) -> int | None:
 
 
 def notify(message: str) -> None:
-    """Log an informational notice on stderr."""
-    log.info("notice", message)
+    """Log a message on stderr: as information if it is `Routine`, and otherwise as a warning."""
+    (log.info if isinstance(message, Routine) else log.warning)("notice", message)

@@ -32,7 +32,17 @@ _EVERYDAY = {
     "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",
 }
 # Options that every command has. Only --help-all shows them.
-_COMMON = frozenset({"--config", "--log-format", "--log-file", "--redact", "--help-all", "--quiet"})
+_COMMON = frozenset(
+    {
+        "--config",
+        "--log-format",
+        "--log-file",
+        "--redact",
+        "--help-all",
+        "--quiet",
+        "--warnings-only",
+    }
+)
 _LAST = "Settings and output"
 _END = re.compile(r"[.;] |  \[|, like ")
 

@@ -36,6 +36,12 @@ def _use_quiet(ctx: typer.Context, quiet: bool) -> bool:
     return quiet
 
 
+def _use_warnings_only(ctx: typer.Context, wanted: bool) -> bool:
+    if wanted and not ctx.resilient_parsing:
+        held.begin(answers_too=ctx.info_name not in _ASKED_FOR_ANSWERS, shows_warnings=True)
+    return wanted
+
+
 def _show_all(ctx: typer.Context, wanted: bool) -> bool:
     if wanted and not ctx.resilient_parsing:
         ctx.meta[IS_ALL] = True
@@ -74,6 +80,18 @@ class Log(OptionGroup, frozen=True):
             is_eager=True,
             callback=_use_quiet,
             help="Print no messages unless the command fails.",
+        ),
+    ] = False
+    warnings_only: Annotated[
+        bool,
+        option(
+            "--warnings-only",
+            is_eager=True,
+            callback=_use_warnings_only,
+            help=(
+                "Like --quiet, but print the warnings that need a person, such as a host that is "
+                "down. Use it in scheduled jobs: a healthy run prints nothing."
+            ),
         ),
     ] = False
     help_all: Annotated[

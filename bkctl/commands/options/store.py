@@ -15,6 +15,7 @@ from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
 from bkctl.commands.options.store_dirs import dirs_by_store
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui.terminal import log
@@ -249,7 +250,10 @@ def _stores_at(name: str, path: Path) -> list[Path]:
         return [path]
     store_names = ", ".join(each.name for each in found)
     notify(
-        f"{name} {path}: contains {len(found)} stores, which are read as one cluster: {store_names}"
+        Routine(
+            f"{name} {path}: contains {len(found)} stores, which are read as one cluster: "
+            f"{store_names}"
+        )
     )
     return found
 

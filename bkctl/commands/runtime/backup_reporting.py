@@ -129,6 +129,7 @@ class Watch:
             log.warning("metrics_file", f"--metrics-file {e}; its counters restart from zero")
             before = {}
         metrics.finish(report, code, time.time())
+        metrics.set_warnings(log.count_warnings())
         try:
             write_metrics(path, metrics.render(before) + others)
         except OSError as e:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bkctl.commands.framework.declare import notify
-from bkctl.process.events import Listener, Listeners
+from bkctl.process.events import Listener, Listeners, Routine
 from bkctl.process.shortage import cores
 
 MAX_DEFAULT_JOBS = 8
@@ -26,8 +26,10 @@ def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:
         return default or default_jobs()
     if requested_jobs > (most := _bounded(requested_jobs)):
         notify(
-            f"--jobs {requested_jobs} is lowered to {most}, because bkctl runs at most "
-            f"{JOBS_PER_CORE} workers per CPU core"
+            Routine(
+                f"--jobs {requested_jobs} is lowered to {most}, because bkctl runs at most "
+                f"{JOBS_PER_CORE} workers per CPU core"
+            )
         )
     return most
 
@@ -56,6 +58,8 @@ class _FewTasksNotice(Listener):
             self._has_notified = True
             tasks = "1 task" if total_ranges == 1 else f"{total_ranges} tasks"
             notify(
-                f"--jobs {self._requested_jobs} is lowered to {total_ranges}: the plan has "
-                f"only {tasks}, so more workers would be idle"
+                Routine(
+                    f"--jobs {self._requested_jobs} is lowered to {total_ranges}: the plan has "
+                    f"only {tasks}, so more workers would be idle"
+                )
             )

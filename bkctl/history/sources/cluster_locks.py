@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
 from bkctl.errors import KeyIsLockedError
+from bkctl.process.events import Routine
 from bkctl.tikv.locks import LockResolver
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
@@ -43,6 +44,8 @@ class ClusterLocks:
                     f"{lock}; try again later, or specify an --end-ts below {lock.start_ts}"
                 )
             if pause < _LONGEST_PAUSE <= pause * 2:
-                self._notify(f"waiting up to {DEFAULT_LOCK_WAIT_SECONDS} s, because {lock}")
+                self._notify(
+                    Routine(f"waiting up to {DEFAULT_LOCK_WAIT_SECONDS} s, because {lock}")
+                )
             self._stores.pd.wait(pause)
             pause = min(pause * 2, _LONGEST_PAUSE)

@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import RepositoryLockedError, StorageError
+from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder, this_process
 from bkctl.storage.base import AlreadyExistsError, ChangedError, NotFoundError, Storage
@@ -185,8 +186,10 @@ class RepositoryLock:
     def _heartbeat_has_stopped(self, holder: Holder, seen: bytes) -> bool:
         timing = self.timing
         self._notify(
-            f"{self._storage.url}: the lock of {holder.describe()} looks stale; watching it for "
-            f"{timing.dead_after:.0f} s before taking it over"
+            Routine(
+                f"{self._storage.url}: the lock of {holder.describe()} looks stale; watching it "
+                f"for {timing.dead_after:.0f} s before taking it over"
+            )
         )
         until = timing.monotonic() + timing.dead_after
         while timing.monotonic() < until:

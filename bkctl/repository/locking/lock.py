@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, RepositoryLockedError, StorageError
+from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.lease import ADVICE, WHOLE_REPOSITORY
 from bkctl.repository.locking.lease import Lockable as Lockable
@@ -142,8 +143,10 @@ class LockAcquirer:
                     raise
                 if not has_notified:
                     self._notify(
-                        f"{str(locked_error).removesuffix(ADVICE)}; waiting {seconds_left:.0f} s "
-                        "at most"
+                        Routine(
+                            f"{str(locked_error).removesuffix(ADVICE)}; waiting "
+                            f"{seconds_left:.0f} s at most"
+                        )
                     )
                     has_notified = True
             # Add jitter, so that waiting runs do not retry at the same moment.

@@ -14,7 +14,7 @@ from bkctl.codec.tso import physical_ms
 from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.metrics.command_metrics import WARNINGS, CommandMetrics, MetricFamily
 from bkctl.ui.metrics.outcome import CommandOutcome
 
 # The same buckets as in TiKV: doubling from 10 ms and from 4 KiB.
@@ -73,6 +73,7 @@ FAMILIES = (
         "last_run_status", Gauge, "1 if the last run created a complete backup, otherwise 0."
     ),
     MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
+    WARNINGS,
     MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
     MetricFamily("last_run_duration_seconds", Gauge, "Duration of the last run in seconds."),
     MetricFamily("last_run_start_ts", Gauge, "The last run's start timestamp, a TSO."),

@@ -41,6 +41,13 @@ class MetricFamily(Struct, frozen=True):
         return {"labelnames": self.labels} | ({"buckets": self.buckets} if self.buckets else {})
 
 
+WARNINGS = MetricFamily(
+    "last_run_warnings",
+    Gauge,
+    "Number of warnings of the last run that need a person, as --warnings-only prints them.",
+)
+
+
 class CommandMetrics(Listener):
     """The Prometheus metrics that are collected during one execution of a bkctl command.
 
@@ -63,6 +70,10 @@ class CommandMetrics(Listener):
     def _set(self, name: str, value: float) -> None:
         self._metrics[name].set(value)
         self._set_names.add(self.prefix + name)
+
+    def set_warnings(self, count: int) -> None:
+        """Record how many different warnings the command has logged."""
+        self._set(WARNINGS.name, count)
 
     def render(self, before: Samples) -> bytes:
         """Return this run's metrics in Prometheus text format.

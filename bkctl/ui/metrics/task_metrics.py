@@ -6,7 +6,7 @@ from prometheus_client import Counter, Gauge
 
 from bkctl.errors import KINDS
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.metrics.command_metrics import WARNINGS, CommandMetrics, MetricFamily
 from bkctl.ui.metrics.outcome import CommandOutcome
 
 TASK_FAMILIES = (
@@ -16,6 +16,7 @@ TASK_FAMILIES = (
     ),
     MetricFamily("last_run_status", Gauge, "1 if the last run succeeded, otherwise 0."),
     MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
+    WARNINGS,
     MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
     MetricFamily("last_run_duration_seconds", Gauge, "Duration of the last run in seconds."),
     MetricFamily("last_run_files", Gauge, "Number of files that the last run processed."),

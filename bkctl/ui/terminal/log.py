@@ -45,6 +45,10 @@ class _CurrentLog:
     path: Path | None = None
 
 
+_warnings: set[str] = set()
+"""The messages of the running command's warnings."""
+
+
 def use(log_format: LogFormat) -> None:
     """Set the format of all later log lines."""
     _CurrentLog.format = log_format
@@ -97,8 +101,36 @@ def info(event: str, message: str, **fields: object) -> None:
 
 
 def warning(event: str, message: str, **fields: object) -> None:
-    """Log a warning."""
+    """Log a warning, that is, something that needs a person even if the command succeeds.
+
+    --warnings-only prints it at once, unless it repeats an earlier one, and the metrics count it.
+    """
+    is_urgent = quiet.shows_warnings() and not has_warned(message)
+    _warnings.add(message)
+    _emit("warning", event, message, fields, is_urgent=is_urgent)
+
+
+def caveat(event: str, message: str, **fields: object) -> None:
+    """Log, at the warning level, a limitation that each healthy run of the same command has too.
+
+    --warnings-only does not print it, and the metrics do not count it.
+    """
     _emit("warning", event, message, fields)
+
+
+def has_warned(message: str) -> bool:
+    """Return whether the running command has logged `message` as a warning."""
+    return message in _warnings
+
+
+def count_warnings() -> int:
+    """Return the number of different warnings that the running command has logged."""
+    return len(_warnings)
+
+
+def forget_warnings() -> None:
+    """Forget the warnings of an earlier command in this process."""
+    _warnings.clear()
 
 
 def error(event: str, message: str, **fields: object) -> None:
@@ -121,14 +153,16 @@ def one_line(text: str) -> str:
     return " ".join(text.splitlines())
 
 
-def _emit(level: str, event: str, message: str, fields: dict[str, object]) -> None:
+def _emit(
+    level: str, event: str, message: str, fields: dict[str, object], *, is_urgent: bool = False
+) -> None:
     message = redaction.text(_with_names(one_line(message)))
     line = _PREFIXES[level] + printable(message)
     if is_json():
         head = {"time": _now(), "level": level, "event": event, "message": message}
         line = json.dumps(head | redaction.document(fields))
     record(line)
-    if level != "error" and quiet.hold(line + "\n"):
+    if level != "error" and not is_urgent and quiet.hold(line + "\n"):
         return
     # Ignore a broken pipe, a full disk, a closed or missing stream, and a reentrant write from a
     # signal handler.

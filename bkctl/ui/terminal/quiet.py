@@ -1,4 +1,4 @@
-"""Buffer a command's output for --quiet until its outcome is known.
+"""Buffer a command's output for --quiet or --warnings-only until its outcome is known.
 
 The output is discarded if the command succeeds, and printed if it does not.
 """
@@ -21,20 +21,28 @@ class _Held:
 
     lines: deque[tuple[bool, str]] | None = None
     answers_too = False
+    shows_warnings = False
 
 
-def begin(*, answers_too: bool) -> None:
+def begin(*, answers_too: bool, shows_warnings: bool = False) -> None:
     """Start buffering output for --quiet, until the command's outcome is known.
 
     Messages on stderr are buffered, except for errors. Results on stdout are buffered if
-    `answers_too` is true.
+    `answers_too` is true. With `shows_warnings`, warnings are not buffered, even if this function
+    is called again without it.
     """
+    _Held.shows_warnings |= shows_warnings
     _Held.lines, _Held.answers_too = deque(maxlen=_MOST_LINES), answers_too
 
 
 def is_on() -> bool:
     """Return whether --quiet is currently holding back the command's output."""
     return _Held.lines is not None
+
+
+def shows_warnings() -> bool:
+    """Return whether --warnings-only is in effect."""
+    return _Held.shows_warnings
 
 
 def hold(text: str, *, is_answer: bool = False) -> bool:
@@ -55,6 +63,7 @@ def end(*, went_well: bool) -> None:
     The buffered output is discarded if the command succeeded (`went_well`), and printed otherwise.
     """
     held, _Held.lines = _Held.lines or (), None
+    _Held.shows_warnings = False
     if went_well:
         return
     for is_answer, text in held:
