@@ -53,6 +53,13 @@ class SourceError(UsageError):
     """The directory to read is not a TiKV store, or standard RocksDB cannot read it."""
 
 
+class AccessError(UsageError):
+    """The user may not read a file of a store.
+
+    It says nothing about the data, so it is not a SourceError, which salvaging records as damage.
+    """
+
+
 class CorruptionError(BkctlError):
     """Stored data is corrupt: a checksum, length or key order is wrong, or data is missing."""
 
@@ -96,6 +103,12 @@ class ShortageError(BkctlError):
     It says nothing about the data that was being read. It is therefore neither a SourceError nor a
     StorageError, which code that salvages data may record as damage.
     """
+
+
+class OpenFileLimitError(ShortageError):
+    """A store has more files than the hard limit lets a process open, and no work was started."""
+
+    exit_code = 2
 
 
 class TempSpaceError(ShortageError):

@@ -2,7 +2,8 @@
 
 A store takes part in replica selection if its Raft log and its Region records can be read. A store
 without them is opened alone, as a last resort whose rows are all uncertain. A store that cannot be
-opened at all is left out.
+opened at all is left out. So is a store with a file that the user may not read: nothing of it is
+salvaged, because it may be intact.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Election, check_idents
 from bkctl.cluster.stores import Stores, combined_store_options, no_raft_log, open_stores
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, SourceError
 from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -32,10 +33,14 @@ _UNREADABLE = (CorruptionError, SourceError)
 
 
 class LeftOut(Struct, frozen=True):
-    """A store that cannot be opened, with the error message."""
+    """A store that cannot be opened, with the error message.
+
+    `is_denied` says that the cause is a missing permission, and not damage.
+    """
 
     path: Path
     error: str
+    is_denied: bool = False
 
 
 class SalvagedStores(Stores):
@@ -115,6 +120,9 @@ def open_salvaged_stores(
         stack.callback(chosen.close)
         last_resort, left_out = [], []
         for each, error in rejected:
+            if isinstance(error, AccessError):
+                left_out.append(LeftOut(each.path, str(error), is_denied=True))
+                continue
             try:
                 last_resort.append(
                     stack.enter_context(_open_alone(each, error, is_cancelled, check))
@@ -122,6 +130,7 @@ def open_salvaged_stores(
             except _UNREADABLE:
                 left_out.append(LeftOut(each.path, str(error)))
         if not (chosen.sources or last_resort):
+            refuse_denied(left_out)
             raise NoStoreError(
                 f"none of the {len(options)} stores can be opened: {left_out[0].error}"
             )
@@ -130,6 +139,16 @@ def open_salvaged_stores(
         check_idents([each.ident for each in stores.own if each.ident.cluster_id])
         stack.pop_all()
     return stores
+
+
+def refuse_denied(left_out: Sequence[LeftOut]) -> None:
+    """Raise AccessError if a store was left out for lack of permission.
+
+    Call this if the other stores are not enough, so that no key is given up that may be intact.
+    """
+    for store in left_out:
+        if store.is_denied:
+            raise AccessError(store.error)
 
 
 def _open_one(
@@ -203,7 +222,7 @@ def _elect(
 def _blaming(number: int) -> Iterator[None]:
     try:
         yield
-    except _UNREADABLE as e:
+    except (*_UNREADABLE, AccessError) as e:
         raise _UnelectableError(number, e) from e
 
 

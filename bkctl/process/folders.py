@@ -14,6 +14,7 @@ directory owned by this user, and is removed through its descriptor.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import re
@@ -24,11 +25,12 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from bkctl.errors import StorageError, UsageError
+from bkctl.errors import BkctlError, ShortageError, StorageError, TempSpaceError, UsageError
 from bkctl.process.files.trees import OPEN_FOLDER, empty_folder, opened_folder, remove_tree
-from bkctl.process.shortage import os_error_reason
+from bkctl.process.host_errors import read_failure
+from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, SPACE_ERRNOS, os_error_reason
+from bkctl.process.temp_space import OWNER, ran_out_of_space, work_dir_of
 
-_OWNER = "owner"
 # Do not follow a symbolic link, and do not block on a named pipe.
 _OPEN_OWNER = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 # The random suffix that tempfile appends to a prefix.
@@ -39,14 +41,31 @@ _HOUR = 3600
 
 @contextlib.contextmanager
 def temp_file_errors(place: Path) -> Iterator[None]:
-    """Convert an OSError in the block to a StorageError about temporary files in `place`."""
+    """Convert an OSError in the block to the error of `temp_file_failure`."""
     try:
         yield
     except OSError as e:
-        raise StorageError(
-            f"cannot create temporary files in {e.filename or place}: {os_error_reason(e)}. Set "
-            "--work-dir or TMPDIR to a writable directory with free space"
-        ) from None
+        raise temp_file_failure(place, e) from None
+
+
+def temp_file_failure(place: Path, error: OSError) -> BkctlError:
+    """Return the error for a failure to write temporary files at or in `place`.
+
+    It is a ShortageError, except for an I/O error or a denied read of another file, either of which
+    may concern the file that was being copied.
+    """
+    if error.errno in SPACE_ERRNOS:
+        return ran_out_of_space(place, error)
+    path = Path(error.filename) if isinstance(error.filename, str) else place
+    is_foreign = not (path.absolute().is_relative_to(place.absolute()) or work_dir_of(path))
+    if error.errno in DENIED_ERRNOS and is_foreign:
+        return read_failure(f"{path}:", error)
+    message = f"cannot create temporary files in {path}: {os_error_reason(error)}"
+    if error.errno in SHORTAGE_ERRNOS:
+        return ShortageError(message)
+    return (StorageError if error.errno == errno.EIO else TempSpaceError)(
+        f"{message}. Set --work-dir or TMPDIR to a writable directory with free space"
+    )
 
 
 class PrivateFolder:
@@ -64,7 +83,7 @@ class PrivateFolder:
 
         - `base`: the parent directory. It defaults to the system's temporary directory.
         - `making`: the error handler. The directory is created inside `with making(base)`, which by
-          default converts OSError to StorageError.
+          default converts OSError to TempSpaceError.
         - `kept`: the name of a subdirectory for files that a later run can reuse; see `leave`.
           If an earlier run left such files, its directory is taken over instead of creating one.
         """
@@ -161,7 +180,7 @@ def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int]
         folder = owner = -1
         try:
             folder = os.open(base / name, OPEN_FOLDER)
-            owner = os.open(_OWNER, _OPEN_OWNER, dir_fd=folder)
+            owner = os.open(OWNER, _OPEN_OWNER, dir_fd=folder)
             if os.fstat(folder).st_uid == os.geteuid() and stat.S_ISREG(os.fstat(owner).st_mode):
                 fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 path = base / f"{prefix}{os.urandom(4).hex()}"
@@ -189,7 +208,7 @@ def _clear_except(folder: int, kept: str) -> bool:
     except OSError:
         return False
     for name in os.listdir(folder):
-        if name not in (_OWNER, kept):
+        if name not in (OWNER, kept):
             remove_tree(folder, name)
     return True
 
@@ -207,7 +226,7 @@ def _remove_leftover(parent: int, name: str, *, is_unnamed: bool) -> None:
 
 def _remove_unowned(parent: int, name: str, folder: int) -> None:
     try:
-        owner = os.open(_OWNER, _OPEN_OWNER, dir_fd=folder)
+        owner = os.open(OWNER, _OPEN_OWNER, dir_fd=folder)
     except FileNotFoundError:
         # succeeds only if empty: the removal was interrupted at its last step
         os.rmdir(name, dir_fd=parent)
@@ -226,9 +245,9 @@ def _remove(parent: int, name: str, folder: int) -> None:
     The lock file `owner` is removed last, so that a later run can finish an interrupted removal.
     """
     with contextlib.suppress(OSError):
-        empty_folder(folder, kept=_OWNER)
+        empty_folder(folder, kept=OWNER)
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(_OWNER, dir_fd=folder)
+            os.unlink(OWNER, dir_fd=folder)
         os.rmdir(name, dir_fd=parent)
 
 
@@ -239,7 +258,7 @@ def _lock_owner_file(folder: int) -> int:
     `folder` is the directory's file descriptor. The lock lasts until the returned descriptor is
     closed.
     """
-    owner = os.open(_OWNER, _OPEN_OWNER | os.O_CREAT, 0o600, dir_fd=folder)
+    owner = os.open(OWNER, _OPEN_OWNER | os.O_CREAT, 0o600, dir_fd=folder)
     fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return owner
 

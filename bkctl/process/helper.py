@@ -16,7 +16,7 @@ from pathlib import Path
 from signal import SIGTERM
 from typing import Any
 
-from bkctl.errors import BkctlError, CancelledError, WorkerDiedError
+from bkctl.errors import BkctlError, CancelledError, ShortageError, WorkerDiedError
 from bkctl.process import heartbeat, processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.shared import Heartbeats, shared
@@ -205,7 +205,7 @@ def _serve(
     except Exception as e:
         if (shortage := shortage_from_error(e)) is None:
             raise
-        handler = _failing_handler(BkctlError(describe_failure(shortage)))
+        handler = _failing_handler(ShortageError(describe_failure(shortage)))
     while True:
         try:
             (request,) = connection.recv()
@@ -220,4 +220,4 @@ def _serve(
         except Exception as e:
             if (shortage := shortage_from_error(e)) is None:
                 raise
-            connection.send((_ERROR, BkctlError(describe_failure(shortage))))
+            connection.send((_ERROR, ShortageError(describe_failure(shortage))))

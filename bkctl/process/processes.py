@@ -10,6 +10,7 @@ Ctrl-C and a hangup reach all processes of a terminal, but only the parent handl
 from __future__ import annotations
 
 import ctypes
+import errno
 import gc
 import multiprocessing
 import os
@@ -33,14 +34,21 @@ from bkctl.process.shortage import (
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
-# EX_OSERR and EX_TEMPFAIL from sysexits.h, which bkctl uses for nothing else.
-_NO_MEMORY, _NO_THREAD = 71, 75
-_SHORTAGES: dict[int | None, MemoryError | NoThreadError] = {
-    _NO_MEMORY: MemoryError(),
-    _NO_THREAD: NoThreadError(),
+# Exit codes from sysexits.h, which bkctl uses for nothing else, and the errno that each reports.
+_NO_MEMORY = 71
+_SHORTAGES: dict[int | None, int] = {
+    _NO_MEMORY: errno.ENOMEM,
+    72: errno.EMFILE,
+    73: errno.ENOSPC,
+    74: errno.EFBIG,
+    75: errno.EAGAIN,
+    76: errno.ENFILE,
+    77: errno.EDQUOT,
 }
-# glibc exits with 127 if it cannot allocate thread-local data for a new thread.
-_ABORTS = (-signal.SIGABRT, 127)
+_EXIT_CODES = {number: code for code, number in _SHORTAGES.items()}
+# Libraries abort if an allocation fails, or use its result unchecked. glibc exits with 127 if it
+# cannot allocate thread-local data for a new thread.
+_ABORTS = (-signal.SIGABRT, -signal.SIGSEGV, 127)
 _CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV})
 # More than RocksDB starts for a store.
 _MANY_THREADS = 32
@@ -96,12 +104,12 @@ def _run(target: Callable[..., None], *args: Any) -> None:
 
 
 def _exit_on_shortage(error: BaseException | None) -> None:
-    """Exit the child process immediately if `error` means that memory or threads ran out.
+    """Exit the child process immediately if `error` means that a resource ran out.
 
     Normal cleanup is skipped, because it would fail too and print more errors.
     """
     if error is not None and (shortage := shortage_from_error(error)) is not None:
-        os._exit(_NO_THREAD if isinstance(shortage, NoThreadError) else _NO_MEMORY)
+        os._exit(_EXIT_CODES.get(getattr(shortage, "errno", 0)) or _NO_MEMORY)
 
 
 def begin() -> None:
@@ -172,7 +180,7 @@ class ProcessExit(NamedTuple):
 
     - `how`: the text for error messages, such as "killed by SIGSEGV".
     - `is_crash`: true if native code crashed, which suggests that it read a corrupt file. It is
-      false for a SIGABRT that a lack of memory or threads can explain.
+      false if a lack of memory or threads can explain the crash.
     """
 
     how: str
@@ -182,7 +190,7 @@ class ProcessExit(NamedTuple):
 def describe_exit(exitcode: int | None) -> ProcessExit:
     """Describe how a process exited, from its `multiprocessing` exit code."""
     if exitcode in _SHORTAGES:
-        return ProcessExit(describe_failure(_SHORTAGES[exitcode]), is_crash=False)
+        return ProcessExit(describe_failure(OSError(_SHORTAGES[exitcode], "")), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:
         how = f"exit code {exitcode}"

@@ -24,10 +24,16 @@ SHORTAGE_ERRNOS = frozenset(
 )
 """The errno values that indicate an exhausted resource."""
 
-_DENIED = (errno.EACCES, errno.EPERM)
+SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+"""Those of them that mean that a file does not fit."""
+
+DENIED_ERRNOS = frozenset({errno.EACCES, errno.EPERM})
+"""The errno values that indicate a missing permission."""
+
 # How zstd, Python's locks, the dynamic loader and NumPy report that memory ran out.
 _OUT_OF_MEMORY = (
     "not enough memory",
+    "std::bad_alloc",
     "can't allocate lock",
     "failed to map segment from shared object",
     "cannot map zero-fill pages",
@@ -42,16 +48,20 @@ class NoThreadError(OSError):
         super().__init__(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
 
-def shortage_from_error(error: BaseException) -> MemoryError | NoThreadError | None:
-    """Determine whether an exception means that the process ran out of memory or threads.
+def shortage_from_error(error: BaseException) -> MemoryError | OSError | None:
+    """Determine whether an exception means that the process ran out of a resource.
 
-    Return a MemoryError or NoThreadError if it does, and None if it has another cause.
+    Return a MemoryError, a NoThreadError or another OSError if it does, and otherwise None.
     """
     if isinstance(error, (MemoryError, NoThreadError)):
         return error
     if isinstance(error, OSError):
-        return MemoryError() if error.errno == errno.ENOMEM else None
+        if error.errno == errno.ENOMEM:
+            return MemoryError()
+        return error if error.errno in SHORTAGE_ERRNOS else None
     message = str(error)
+    if isinstance(error, ImportError) and (found := error_in_message(message)) is not None:
+        return shortage_from_error(found)
     if "can't start new thread" in message:
         return NoThreadError()
     return MemoryError() if any(each in message for each in _OUT_OF_MEMORY) else None
@@ -92,10 +102,13 @@ def write_error_advice(error: OSError) -> str:
     return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
 
-def unreadable(path: object, error: OSError) -> str:
-    """Return the error message for an unreadable store file, with the cause and a remedy."""
-    advice = "; run bkctl as the user that TiKV runs as" if error.errno in _DENIED else ""
-    return f"{path}: cannot be read ({os_error_reason(error)}){advice}"
+def error_in_message(text: str) -> OSError | None:
+    """Return the shortage that a library's error message reports, or None."""
+    if any(each in text for each in _OUT_OF_MEMORY):
+        return OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+    # ENFILE comes before EMFILE, whose text it contains.
+    numbers = (number for number in sorted(SHORTAGE_ERRNOS) if os.strerror(number) in text)
+    return next((OSError(number, os.strerror(number)) for number in numbers), None)
 
 
 def shortage_in_message(text: str) -> str:
@@ -104,8 +117,8 @@ def shortage_in_message(text: str) -> str:
     Return a message for the user that includes a remedy. Return an empty string if `text` describes
     any other error.
     """
-    found = (number for number in SHORTAGE_ERRNOS - {errno.EAGAIN} if os.strerror(number) in text)
-    return next(map(_describe_shortage, found), "")
+    error = error_in_message(text)
+    return "" if error is None else _describe_shortage(error.errno)
 
 
 def can_start_threads(count: int) -> bool:

@@ -1,14 +1,20 @@
-"""Check that temporary files will fit before they are written."""
+"""Check that temporary files will fit, and say how much is missing if they do not."""
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import resource
 from pathlib import Path
 
 from bkctl.errors import TempSpaceError
 
+OWNER = "owner"
+"""The name of the file that marks one of bkctl's temporary directories."""
+
 _MIB = 1 << 20
+_ADVICE = "free some space, or set --work-dir to a directory on a larger volume"
 
 
 def require_temp_space(
@@ -32,9 +38,53 @@ def require_temp_space(
     # A file system without a size, such as ramfs, reports no blocks at all.
     if status.f_blocks and free < needed:
         raise TempSpaceError(
-            f"{need}, but {directory} has {free // _MIB} MiB free; free some space, or set "
-            "--work-dir to a directory on a larger volume"
+            f"{need}, but {work_dir_of(directory) or directory} has {free // _MIB} MiB free; "
+            f"{_ADVICE}"
         )
+
+
+def ran_out_of_space(place: Path, error: OSError) -> TempSpaceError:
+    """Return the error for a temporary file at or in `place` that did not fit.
+
+    How much the work would have needed is unknown, so the message gives what was not enough.
+    """
+    base = work_dir_of(place) or place
+    start = f"cannot write temporary files in {base}: {os.strerror(error.errno or errno.ENOSPC)}"
+    if error.errno == errno.EFBIG:
+        limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+        if limit == resource.RLIM_INFINITY:
+            return TempSpaceError(f"{start}; set --work-dir to a directory on another file system")
+        return TempSpaceError(
+            f"{start}: a file in --work-dir needs more than {limit / _MIB:.1f} MiB; raise the "
+            "limit on file size (ulimit -f)"
+        )
+    room = _size_of_temporary_files(base)
+    if error.errno != errno.EDQUOT:
+        with contextlib.suppress(OSError):
+            status = os.statvfs(base)
+            if status.f_files and not status.f_favail:
+                return TempSpaceError(f"{start}: the volume has no free inodes; {_ADVICE}")
+            room += status.f_bavail * status.f_frsize
+    return TempSpaceError(f"{start}: they need more than {room / _MIB:.1f} MiB; {_ADVICE}")
+
+
+def work_dir_of(path: Path) -> Path | None:
+    """Return the work directory that the temporary file `path` is in; None for any other file."""
+    return next((each.parent for each in (*reversed(path.parents), path) if _is_own(each)), None)
+
+
+def _is_own(folder: Path) -> bool:
+    return folder.name.startswith("bkctl-") and os.path.lexists(folder / OWNER)
+
+
+def _size_of_temporary_files(base: Path) -> int:
+    size = 0
+    for folder in filter(_is_own, base.glob("bkctl-*")):
+        for parent, _, names in os.walk(folder):
+            for name in names:
+                with contextlib.suppress(OSError):  # removed meanwhile
+                    size += os.lstat(os.path.join(parent, name)).st_blocks * 512
+    return size
 
 
 def mebibytes(size: int) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.errors import StorageError
+from bkctl.errors import TempSpaceError
 from bkctl.process.folders import PrivateFolder
 
 _KILLED = """
@@ -100,7 +100,7 @@ def test_a_half_created_directory_is_removed_when_old(tmp_path: Path) -> None:
 
 
 def test_a_creation_failure_is_a_storage_error_with_advice(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match=r"missing.*--work-dir or TMPDIR"):
+    with pytest.raises(TempSpaceError, match=r"missing.*--work-dir or TMPDIR"):
         PrivateFolder("mine-", tmp_path / "missing")
 
 

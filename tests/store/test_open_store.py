@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from bkctl.errors import CorruptionError, SourceError, StorageError
+from bkctl.errors import CorruptionError, SourceError, TempSpaceError
 from bkctl.process.folders import remove_leftovers
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
@@ -282,7 +282,7 @@ def test_a_full_work_directory_is_not_reported_as_corruption(tmp_path: Path) -> 
     if mounted.returncode != 0:
         pytest.skip("no file system can be mounted here")
     try:
-        with pytest.raises(StorageError, match="space"):
+        with pytest.raises(TempSpaceError, match="space"):
             Source(SourceOptions(store, work_dir=work))
         assert list(work.iterdir()) == []
     finally:

@@ -27,6 +27,7 @@ from bkctl.backup.dispatch.local_executor import run_range_job
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.files.access import let_group_read
+from bkctl.process.open_files import raise_open_file_limit
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
 from bkctl.process.processes import end_all
 from bkctl.process.shortage import describe_failure
@@ -158,6 +159,7 @@ def main() -> None:
         signal.signal(ignored, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))
     os.umask(0o077)
+    raise_open_file_limit()
     if sys.argv[3:] == ["1"]:
         let_group_read()
     connection = Connection(int(sys.argv[1]))

@@ -22,6 +22,7 @@ from bkctl.cluster.replica_selection import Each, Election
 from bkctl.cluster.spread import spread_over_stores
 from bkctl.cluster.stores import Stores, no_raft_log
 from bkctl.errors import (
+    AccessError,
     BkctlError,
     CancelledError,
     CorruptionError,
@@ -132,7 +133,7 @@ def open_remote(
     def ask_store(ask: Callable[[int], _T], number: int) -> _T:
         try:
             return ask(number)
-        except (SourceError, CorruptionError, StorageError, WorkerDiedError) as e:
+        except (SourceError, AccessError, CorruptionError, StorageError, WorkerDiedError) as e:
             raise StoreFailedError(stores[number], e) from None
         except (UsageError, CancelledError):
             raise

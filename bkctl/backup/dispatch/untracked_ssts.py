@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import AccessError, CorruptionError, StorageError
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.open_store import Source
@@ -46,7 +46,7 @@ def _lost_records(path: Path, source: Source) -> str:
             blocks = list(reader.blocks())
             first, _ = reader.read_entries(blocks[0], trailers)
             last, _ = reader.read_entries(blocks[-1], trailers)
-    except (CorruptionError, StorageError, IndexError):
+    except (AccessError, CorruptionError, StorageError, IndexError):
         return ""
     if max(trailer >> 8 for trailer in trailers) > source.last_sequence:
         return "records newer than any in the store"

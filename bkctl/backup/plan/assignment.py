@@ -24,6 +24,7 @@ from bkctl.backup.plan.store_losses import (
     incomplete_keys,
     touched_keys,
 )
+from bkctl.cluster.salvaged_stores import refuse_denied
 from bkctl.errors import CorruptionError
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
@@ -87,8 +88,14 @@ class Assignment(Struct, frozen=True):
 
 
 def assign(stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]) -> Assignment:
-    """Find the damage in each store, and decide from which store each key is read."""
-    return _Assigner(stores, scope, is_cancelled).assign()
+    """Find the damage in each store, and decide from which store each key is read.
+
+    Raise AccessError if keys would be lost or uncertain without a store that the user may not read.
+    """
+    found = _Assigner(stores, scope, is_cancelled).assign()
+    if found.doubtful & scope.asked:
+        refuse_denied(stores.left_out)
+    return found
 
 
 def _keys_of(ranges: Iterable[UncoveredKeys]) -> KeySet:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, SourceError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -91,7 +91,7 @@ def can_repair(request: BackupRequest, executor: Executor) -> bool:
 def _open_or_repair(
     request: BackupRequest, executor: Executor, is_cancelled: Callable[[], bool]
 ) -> Stores:
-    """Open the stores; if one of several is corrupt, open them again in salvage mode."""
+    """Open the stores; if one of several cannot be read, open them again in salvage mode."""
     from bkctl.cluster.salvaged_stores import NoStoreError
 
     options = (request.source, *request.others)
@@ -112,7 +112,7 @@ def _open_or_repair(
             if not _is_blocked_by_raft_logs(stores):
                 stack.pop_all()
                 return stores
-    except (CorruptionError, SourceError) as e:
+    except (CorruptionError, SourceError, AccessError) as e:
         if not all(_has_store_files(each.path) for each in options):
             raise
         try:

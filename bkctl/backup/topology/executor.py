@@ -17,7 +17,6 @@ from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
 from bkctl.backup.dask.scheduler import RESOURCE, Scheduler, import_dask
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.topology.login import Login
-from bkctl.backup.topology.open_files import raise_open_file_limit
 from bkctl.backup.topology.topology_file import Host, Instance, Topology
 from bkctl.cluster.open_store import OpenStore
 from bkctl.errors import BkctlError, WorkerDiedError, missing_library
@@ -151,7 +150,6 @@ def topology_executor(
         from bkctl.backup.topology.ssh import SshClient
     except ImportError:
         raise missing_library("--topology", "asyncssh>=2.19") from None
-    raise_open_file_limit()  # each tunneled connection takes two sockets on this machine
     hosts, scheme = cluster.topology.hosts, "" if storage is None else storage.scheme
     pairs = [(host, instance) for host in hosts for instance in host.instances]
     stores = {pair: _store(number, pair[1]) for number, pair in enumerate(pairs, 1)}

@@ -20,7 +20,6 @@ from typing import Any
 from msgspec import json
 
 from bkctl.backup.topology import protocol
-from bkctl.backup.topology.open_files import raise_open_file_limit
 from bkctl.backup.topology.protocol import LOOPBACK, Greeting, WorkerSettings
 from bkctl.errors import BkctlError
 from bkctl.process.folders import PrivateFolder
@@ -33,7 +32,6 @@ _STDIN = 0
 def main(required_modules: Sequence[str]) -> int:
     """Greet the coordinator, run a Dask worker with its settings, and return the exit code."""
     os.umask(0o077)
-    raise_open_file_limit()
     missing = tuple(name for name in required_modules if not _is_installed(name))
     with socket.socket() as reservation:
         reservation.bind((LOOPBACK, 0))

@@ -25,7 +25,8 @@ from rocksdict import (
     WriteOptions,
 )
 
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError
+from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -53,7 +54,7 @@ class RocksKv:
         """Open the store snapshot in `db_dir` with RocksDB, and replay its WAL.
 
         `source` is the store's own directory, which error messages name. Raise CorruptionError if
-        RocksDB finds corruption, and StorageError if disk space runs out.
+        RocksDB finds corruption, and ShortageError if disk space runs out.
         """
         self._db_dir, self._source = db_dir, source
         is_direct = begin_reading(db_dir).policy.is_direct
@@ -182,11 +183,8 @@ class RocksKv:
 
     def _error(self, error: Exception) -> BkctlError:
         text = " ".join(str(error).split()).replace(str(self._db_dir), str(self._source))
-        if "No space left" in text or "Disk quota" in text:
-            return StorageError(
-                f"{self._db_dir}: no space left for temporary files; set --work-dir or TMPDIR to "
-                "a directory with more free space"
-            )
+        if failure := rocksdb_host_failure(text, self._source, self._db_dir):
+            return failure
         return CorruptionError(
             f"{self._source}: the WAL or the Raft log cannot be applied: {text}; to see what can "
             f"be saved, run bkctl doctor --db {shlex.quote(str(self._source))}"

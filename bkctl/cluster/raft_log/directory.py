@@ -26,6 +26,7 @@ from bkctl.cluster.raft_log.log_file import (
     parse_name,
 )
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.open_and_link import allow_descriptors
 
 _ATTEMPTS = 200
@@ -82,9 +83,7 @@ class LogFiles:
                 f"{self._folders[0]}: the directory has no *.raftlog file, so the store's Raft "
                 "log is missing"
             )
-        allow_descriptors(
-            _count_open_descriptors() + len(names), self._folders[0], "Raft log files"
-        )
+        allow_descriptors(len(names), self._folders[0], "Raft log files")
         opened: list[LogFile] = []
         try:
             for file_id in sorted(names):
@@ -113,7 +112,7 @@ class LogFiles:
         except FileNotFoundError:
             raise
         except OSError as e:
-            raise SourceError(f"{path}: the Raft log file cannot be read ({e.strerror})") from None
+            raise read_failure(f"{path}: the Raft log file", e) from None
         return LogFile(file_id, path, reader, os.fstat(reader.fileno()).st_size)
 
 
@@ -123,9 +122,7 @@ def _list(folders: Sequence[Path]) -> dict[FileId, Path]:
         try:
             names = os.listdir(folder)
         except OSError as e:
-            raise SourceError(
-                f"{folder}: the Raft log directory cannot be read ({e.strerror})"
-            ) from None
+            raise read_failure(f"{folder}: the Raft log directory", e) from None
         for name in names:
             file_id = parse_name(name)
             if file_id is not None:
@@ -161,13 +158,6 @@ def _is_same_file(path: Path, reader: LogFileReader) -> bool:
         return os.path.samestat(os.stat(path), os.fstat(reader.fileno()))
     except FileNotFoundError:
         return False
-
-
-def _count_open_descriptors() -> int:
-    try:
-        return len(os.listdir("/proc/self/fd"))
-    except OSError:
-        return 0
 
 
 def _close(files: Sequence[LogFile]) -> None:

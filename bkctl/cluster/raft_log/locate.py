@@ -21,6 +21,7 @@ from msgspec import Struct
 from bkctl.cluster.raft_log.log_file import Queue, parse_name
 from bkctl.codec import toml_text
 from bkctl.errors import SourceError
+from bkctl.process.host_errors import read_failure
 
 _SETTINGS = "last_tikv.toml"
 _MARKER = "MIGRATING-RAFT"
@@ -90,9 +91,7 @@ class _Settings:
         except FileNotFoundError:
             pass
         except OSError as e:
-            raise SourceError(
-                f"{path}: TiKV's saved configuration cannot be read ({e.strerror})"
-            ) from None
+            raise read_failure(f"{path}: TiKV's saved configuration", e) from None
         except ValueError as e:
             if salvages:
                 return  # opening the store reports this as a repair
@@ -125,8 +124,10 @@ class _Settings:
         """
         try:
             configured = (self._data_dir / _MARKER).read_text("utf-8")
-        except (OSError, ValueError):
+        except (FileNotFoundError, NotADirectoryError, IsADirectoryError, ValueError):
             return None
+        except OSError as e:
+            raise read_failure(f"{self._data_dir / _MARKER}:", e) from None
         return (
             self._relocate(Path(configured.removesuffix(_MARKER_END)))
             if configured.endswith(_MARKER_END)
@@ -171,6 +172,4 @@ def _names(folder: Path) -> list[str]:
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as e:
-        raise SourceError(
-            f"{folder}: the directory cannot be read to search for the Raft log ({e.strerror})"
-        ) from None
+        raise read_failure(f"{folder}: the directory that may have the Raft log", e) from None

@@ -25,7 +25,8 @@ from typing import Protocol
 from msgspec import Struct
 
 from bkctl.cluster.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError
+from bkctl.process.host_errors import read_failure
 
 MAGIC = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5"
 _NUMBER_SIZE = 8
@@ -135,9 +136,7 @@ class LogFile(Struct, frozen=True):
         try:
             return self.reader.read_at(offset, max(0, min(size, self.size - offset)))
         except OSError as e:
-            raise SourceError(
-                f"{self.path}: the Raft log file cannot be read ({e.strerror})"
-            ) from None
+            raise read_failure(f"{self.path}: the Raft log file", e) from None
 
 
 def parse_name(name: str) -> FileId | None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.process import interrupts
 from bkctl.process.files.access import outside_umask
+from bkctl.process.open_files import inherited_open_file_limit
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.output import exact
 
@@ -48,7 +49,7 @@ def run_hook(
     sys.stderr.flush()
     try:
         process = subprocess.Popen(
-            ["/bin/sh", "-c", command],
+            _shell_arguments(command),
             stdin=subprocess.PIPE,
             stdout=_stderr(),
             stderr=_stderr(),
@@ -79,6 +80,16 @@ def run_hook(
         _warn(
             option, f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
         )
+
+
+def _shell_arguments(command: str) -> list[str]:
+    """Return the arguments that run `command` with the limit on open files that bkctl was given.
+
+    A program that uses select() fails on the descriptors that a higher limit allows.
+    """
+    if (limit := inherited_open_file_limit()) is None:
+        return ["/bin/sh", "-c", command]
+    return ["/bin/sh", "-c", f'ulimit -Sn {limit}; exec /bin/sh -c "$1"', "sh", command]
 
 
 def _interrupt(signum: int, frame: FrameType | None) -> None:

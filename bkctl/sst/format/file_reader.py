@@ -7,8 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from bkctl.errors import CorruptionError, StorageError
-from bkctl.process.shortage import os_error_reason
+from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.process.host_errors import read_failure
+from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, os_error_reason
 
 Pread = Callable[[int, int, int], bytes]
 """A function that reads like `os.pread`."""
@@ -28,7 +29,10 @@ class SstSource(Protocol):
 
 
 class FileReader:
-    """Reads a local file at any offset until `close`; also a context manager."""
+    """Reads a local file at any offset until `close`; also a context manager.
+
+    A shortage or a missing permission raises ShortageError or AccessError, and not StorageError.
+    """
 
     def __init__(self, path: Path | str, pread: Pread = os.pread) -> None:
         """Open `path` to read it with `pread`; raise StorageError on failure."""
@@ -36,7 +40,7 @@ class FileReader:
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as e:
-            raise StorageError(f"{path}: cannot be opened: {os_error_reason(e)}") from None
+            raise _failure(path, "opened", e) from None
         self._open = True
         self._size = os.fstat(self._fd).st_size
 
@@ -55,7 +59,7 @@ class FileReader:
                     break
                 data += more
         except OSError as e:
-            raise StorageError(f"{self._path}: cannot be read: {os_error_reason(e)}") from None
+            raise _failure(self._path, "read", e) from None
         return data
 
     def fileno(self) -> int:
@@ -73,6 +77,12 @@ class FileReader:
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+
+def _failure(path: Path | str, action: str, error: OSError) -> BkctlError:
+    if error.errno in SHORTAGE_ERRNOS | DENIED_ERRNOS:
+        return read_failure(f"{path}:", error)
+    return StorageError(f"{path}: cannot be {action}: {os_error_reason(error)}")
 
 
 class CachedReader:

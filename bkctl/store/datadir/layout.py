@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import unreadable
+from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.open_and_link import is_open
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def locate(
     try:
         return _locate(path, wal_dir, [] if salvages else None, master_key, warn)
     except OSError as e:
-        raise SourceError(unreadable(e.filename or path, e)) from None
+        raise read_failure(f"{e.filename or path}:", e) from None
 
 
 def newest_options(db_dir: Path) -> tuple[int, str]:
@@ -130,7 +130,7 @@ def stores_in(path: Path) -> list[Path]:
 
 
 def _db_dir(path: Path) -> Path:
-    if (path / "CURRENT").exists():
+    if os.path.exists(path / "CURRENT"):
         return path
     return path if _is_database(path) and not _is_data_directory(path) else path / "db"
 

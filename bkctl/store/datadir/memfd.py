@@ -12,8 +12,9 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from bkctl.errors import SourceError, StorageError
+from bkctl.errors import ShortageError, SourceError, TempSpaceError
 from bkctl.process.folders import PrivateFolder, remove_leftovers
+from bkctl.process.shortage import os_error_reason
 
 _SHARED_MEMORY = Path("/dev/shm")
 # One line per mount: … major:minor … - file system …
@@ -27,7 +28,7 @@ class MemoryFile:
     """An anonymous in-memory file (memfd) that stays open until `close`."""
 
     def __init__(self, chunks: Iterable[bytes] = ()) -> None:
-        """Create the file from `chunks`; raise StorageError if there is not enough memory."""
+        """Create the file from `chunks`; raise ShortageError if there is not enough memory."""
         self._fd = -1
         try:
             self._fd = os.memfd_create("bkctl", os.MFD_CLOEXEC)
@@ -42,8 +43,8 @@ class MemoryFile:
             ) from None
         except OSError as e:
             self.close()
-            raise StorageError(
-                f"cannot create an in-memory file for decrypted data ({e.strerror})"
+            raise ShortageError(
+                f"cannot create an in-memory file for decrypted data ({os_error_reason(e)})"
             ) from None
         except BaseException:
             self.close()
@@ -72,7 +73,7 @@ def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
     """Create a temporary directory in memory (on a tmpfs) with room for `needed` bytes.
 
     Use the result as a context manager. The directory is in `work_dir` (by default the system's
-    temporary directory) if that is on a tmpfs, and otherwise in /dev/shm. Raise StorageError if
+    temporary directory) if that is on a tmpfs, and otherwise in /dev/shm. Raise TempSpaceError if
     neither has enough space.
     """
     places = [place for place in _places(work_dir) if _is_memory(place)]
@@ -83,7 +84,7 @@ def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
     available = ", ".join(f"{place} has {size // _MIB} MiB free" for place, size in free.items())
     available = available or f"{_SHARED_MEMORY} is not a tmpfs"
     needed_mib = -(-needed // _MIB)
-    raise StorageError(
+    raise TempSpaceError(
         "cannot replay the write-ahead logs of an encrypted store in memory: this needs up to "
         f"{needed_mib} MiB of a tmpfs; {available}: enlarge the tmpfs "
         "(mount -o remount,size=…, docker --shm-size), or set --work-dir to a larger tmpfs"

@@ -13,9 +13,10 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
 from bkctl.process.files.small import open_regular, read_small
-from bkctl.process.shortage import unreadable
+from bkctl.process.host_errors import read_failure
+from bkctl.process.open_files import count_open_files, raise_soft_limit
 from bkctl.sst.format.file_reader import Pread
 from bkctl.store.format.manifest import MAX_BYTES
 
@@ -49,7 +50,7 @@ def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
 def reading(path: Path) -> Iterator[None]:
     """Convert an OSError from reading the store file `path` into a bkctl error.
 
-    A missing file raises CorruptionError. Any other OSError raises SourceError.
+    A missing file raises CorruptionError. Any other OSError raises that of `read_failure`.
     """
     try:
         yield
@@ -58,7 +59,7 @@ def reading(path: Path) -> Iterator[None]:
             f"{path}: missing; the store is incomplete without this file"
         ) from None
     except OSError as e:
-        raise SourceError(unreadable(path, e)) from None
+        raise read_failure(f"{path}:", e) from None
 
 
 def size_of(path: Path) -> int:
@@ -96,7 +97,7 @@ def open_sized(path: Path, size: int, listed_by: str) -> int:
             f"{path}: missing: {listed_by}, but it does not exist, so the store is incomplete"
         ) from None
     except OSError as e:
-        raise SourceError(unreadable(path, e)) from None
+        raise read_failure(f"{path}:", e) from None
     found = os.fstat(descriptor).st_size
     if found != size:
         os.close(descriptor)
@@ -162,21 +163,20 @@ def read_file_chunks(
 
 
 def allow_descriptors(count: int, source: Path, kind_of_files: str) -> None:
-    """Raise the process's soft limit on open files so that it can open `count` more files.
+    """Make sure that this process can open `count` files in addition to those that are open.
 
-    Raise SourceError if the hard limit is too low. The error names the store `source` and uses
-    `kind_of_files` to describe the files, for example "blob files".
+    Raise OpenFileLimitError if the hard limit is too low. The error names the store `source` and
+    uses `kind_of_files` to describe the files, for example "blob files".
     """
-    needed = count + _SPARE_DESCRIPTORS
-    soft, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft >= needed or soft == resource.RLIM_INFINITY:
-        return
-    if hard_limit != resource.RLIM_INFINITY and hard_limit < needed:
-        raise SourceError(
+    needed = count_open_files() + count + _SPARE_DESCRIPTORS
+    raise_soft_limit(needed)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        raise OpenFileLimitError(
             f"{source}: {count} {kind_of_files} must be kept open, but the limit on open files is "
-            f"{hard_limit}; raise the limit (ulimit -n {needed}) and try again"
+            f"{soft if hard == resource.RLIM_INFINITY else hard}; raise the limit to at least "
+            f"{needed} (ulimit -n, or LimitNOFILE for systemd) and try again"
         )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard_limit))
 
 
 def copy_prefix(descriptor: int, target: Path, size: int, pread: Pread = os.pread) -> None:

@@ -21,8 +21,8 @@ from msgspec import Struct, json
 from bkctl.errors import StorageError
 from bkctl.process import heartbeat, priority
 from bkctl.process.files import page_cache
+from bkctl.process.host_errors import read_failure
 from bkctl.process.rate_limit import RateLimit, TokenBucket
-from bkctl.process.shortage import os_error_reason
 
 SNAPSHOT_PREFIX = "bkctl-view-"
 _POLICY, _BUCKET = "READ_POLICY", "READ_BUCKET"
@@ -126,7 +126,7 @@ def begin_reading(directory: Path) -> StoreReads:
     except FileNotFoundError:
         return UNRESTRICTED
     except OSError as e:
-        raise StorageError(f"{folder / _POLICY}: cannot be read: {os_error_reason(e)}") from None
+        raise read_failure(f"{folder / _POLICY}:", e, StorageError) from None
     if policy.is_low_priority:
         priority.lower()
     if policy.spares_cache:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from bkctl.codec import toml_text
 from bkctl.errors import SourceError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import os_error_reason
+from bkctl.process.host_errors import read_failure
 
 NAME = "last_tikv.toml"
 _MAX_BYTES = 4 << 20
@@ -68,9 +68,7 @@ def _parse(path: Path) -> TikvConfig:
         text = read_small(path, _MAX_BYTES).decode()
         document = toml_text.loads(text)
     except OSError as e:
-        raise SourceError(
-            f"{path}: the TiKV configuration cannot be read ({os_error_reason(e)})"
-        ) from None
+        raise read_failure(f"{path}: the TiKV configuration", e) from None
     except (ValueError, RecursionError):
         raise SourceError(
             f"{path}: the TiKV configuration is not valid TOML; move the file away, and specify "

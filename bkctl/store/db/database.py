@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from rocksdict import AccessType, Rdict, ReadOptions
 
-from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.process.shortage import shortage_in_message
+from bkctl.errors import BkctlError, CorruptionError
+from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
 from bkctl.store.datadir.snapshot_files import open_plain
@@ -198,13 +198,8 @@ class Database:
         Paths in the temporary snapshot are replaced by the paths in the original store.
         """
         text = " ".join(str(error).split())
-        if "No space left" in text or "Disk quota" in text:
-            return StorageError(
-                f"{self._db_dir}: no space left for temporary files; "
-                "set TMPDIR or --work-dir to a directory with space"
-            )
-        if exhausted_resource := shortage_in_message(text):
-            return StorageError(f"{self._source}: the store cannot be read: {exhausted_resource}")
+        if failure := rocksdb_host_failure(text, self._source, self._db_dir):
+            return failure
         if is_merge_failure(text):
             return merge_rewrite_error(self._source)
         text = text.replace(str(self._db_dir), str(self._source))

@@ -13,6 +13,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.process.host_errors import read_failure
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_fallback_scan import MemoryScan
@@ -127,9 +128,7 @@ class EncryptedDatabase(Database):
             separator = "/" if _SINGLE_FILE in problem else ": "
             return CorruptionError(f"{self._source}{separator}{problem}")
         if isinstance(error, OSError):
-            return StorageError(
-                f"{self._source}: the store cannot be read ({error.strerror or error})"
-            )
+            return read_failure(f"{self._source}: the store", error, StorageError)
         assert isinstance(error, BkctlError)
         return error
 

@@ -24,6 +24,7 @@ from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
+from bkctl.process.host_errors import read_failure
 from bkctl.store.encryption.master_key import MasterKeys
 
 HEADER_SIZE = 16
@@ -90,9 +91,7 @@ def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
             "cannot be decrypted without this key dictionary"
         ) from None
     except OSError as e:
-        raise SourceError(
-            f"{path}: the encryption dictionary cannot be read ({e.strerror})"
-        ) from None
+        raise read_failure(f"{path}: the encryption dictionary", e) from None
     header = parse_header(data, path)
     content = data[HEADER_SIZE:]
     header.check(content, path)

@@ -26,6 +26,7 @@ from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import has_unknown_fields, parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular
+from bkctl.process.host_errors import read_failure
 from bkctl.store.encryption.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
 from bkctl.store.encryption.file_dict_salvage import remaining_entries
 from bkctl.store.encryption.master_key import MasterKeys
@@ -105,9 +106,7 @@ class FileDictionary:
                 "exists; cannot determine which files of the store are encrypted"
             ) from None
         except OSError as e:
-            raise SourceError(
-                f"{self.path}: the file dictionary cannot be read ({e.strerror})"
-            ) from None
+            raise read_failure(f"{self.path}: the file dictionary", e) from None
 
     def names(self) -> Iterator[str]:
         """Iterate over the paths of all listed files, as TiKV saw them."""

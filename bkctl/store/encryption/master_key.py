@@ -19,6 +19,7 @@ from pathlib import Path
 
 from bkctl.errors import SourceError
 from bkctl.process.files.small import read_small
+from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.tikv_config import TikvConfig
 from bkctl.store.encryption.kms import KEY_SIZE, parse_data_key, unwrap_advice
 
@@ -77,7 +78,7 @@ def _read_file(path: Path, what: str) -> tuple[bytes, int]:
                 f"the {what} file cannot be read ({e.strerror}); its name looks like a key, so "
                 "it is not shown. Save the key in a file, and specify that file"
             ) from None
-        raise SourceError(f"{path}: the {what} cannot be read ({e.strerror})") from None
+        raise read_failure(f"{path}: the {what}", e) from None
 
 
 def _looks_like_key(name: str) -> bool:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular
-from bkctl.process.shortage import unreadable
+from bkctl.process.host_errors import read_failure
 
 
 class OpenLog(Struct, frozen=True):
@@ -41,7 +41,7 @@ def open_logs(wal_dir: Path, min_number: int) -> list[OpenLog]:
                     f"{path}: the WAL file disappeared while the store was being opened"
                 ) from None
             except OSError as e:
-                raise SourceError(unreadable(path, e)) from None
+                raise read_failure(f"{path}:", e) from None
             found.append(OpenLog(number, path, descriptor, os.fstat(descriptor).st_size))
     except BaseException:
         close_logs(found)

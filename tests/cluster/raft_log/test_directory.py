@@ -11,7 +11,7 @@ import pytest
 
 from bkctl.cluster.raft_log.directory import LogFiles
 from bkctl.cluster.raft_log.log_file import FileId, PlainFile, Queue, parse_name
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, OpenFileLimitError, SourceError
 from tests.cluster.raft_log.writer import FileWriter
 
 
@@ -115,7 +115,7 @@ def test_a_file_that_cannot_be_opened_is_reported(tmp_path: Path) -> None:
         return PlainFile(path)
 
     before = os.listdir("/proc/self/fd")
-    with pytest.raises(SourceError, match=r"0002\.raftlog: .* cannot be read .Permission denied"):
+    with pytest.raises(AccessError, match=r"0002\.raftlog: .* cannot be read .Permission denied"):
         LogFiles([tmp_path], denied)
     assert os.listdir("/proc/self/fd") == before
 
@@ -206,5 +206,7 @@ def test_exceeding_the_open_file_limit_is_reported(
 ) -> None:
     make(tmp_path, 1)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (200, 200))
-    with pytest.raises(SourceError, match=r"Raft log files must be kept open, but .* is 200"):
+    with pytest.raises(
+        OpenFileLimitError, match=r"Raft log files must be kept open, but .* is 200"
+    ):
         LogFiles([tmp_path], PlainFile)

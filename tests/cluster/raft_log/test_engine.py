@@ -13,7 +13,7 @@ from bkctl.cluster.raft_log.log import StoreKey
 from bkctl.cluster.raft_log.log_file import PlainFile
 from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.codec.proto import eraftpb_pb2
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, TempSpaceError
 from tests.cluster.raft_log.logs import add, indexes, make_log, state
 from tests.cluster.raft_log.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
 
@@ -215,7 +215,7 @@ def test_no_space_for_the_copy_is_reported(tmp_path: Path) -> None:
     make_log(tmp_path)
     with (
         PinnedRaftEngine([tmp_path], copy_to=tmp_path / "none") as pinned,
-        pytest.raises(StorageError, match="--work-dir"),
+        pytest.raises(TempSpaceError, match="--work-dir"),
     ):
         pinned.read({})
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from bkctl.errors import StorageError
+from bkctl.errors import StorageError, TempSpaceError
 from bkctl.store.datadir import memfd as memory
 from bkctl.store.db import encrypted_fallback_scan as memory_scan
 from bkctl.store.db.encrypted_database import EncryptedDatabase
@@ -240,10 +240,12 @@ def test_insufficient_memory_is_reported_in_advance(
 ) -> None:
     store = encrypt_store(killed_store)
     monkeypatch.setattr(memory, "_free", lambda place: 5 << 20)
-    with pytest.raises(StorageError, match=rf"up to \d+ MiB of a tmpfs; {shared_memory} has 5 MiB"):
+    with pytest.raises(
+        TempSpaceError, match=rf"up to \d+ MiB of a tmpfs; {shared_memory} has 5 MiB"
+    ):
         Source(options_of(store))
     monkeypatch.setattr(memory, "_is_memory", lambda place: False)
-    with pytest.raises(StorageError, match=f"{shared_memory} is not a tmpfs"):
+    with pytest.raises(TempSpaceError, match=f"{shared_memory} is not a tmpfs"):
         Source(options_of(store))
 
 
