@@ -180,8 +180,11 @@ class Listener:
         """Handle the event that worker number `worker` failed to process a key range.
 
         `kind` is the error category, one of `bkctl.errors.KINDS`, and `message` is the error
-        message.
+        message. A backup or an export may still read the range again; see `gave_up`.
         """
+
+    def gave_up(self, keys: Sequence[tuple[bytes, bytes]]) -> None:
+        """Handle the end of all retries. `keys` has the bounds of the ranges that remain failed."""
 
     def finished(self) -> None:
         """Handle the end of the operation, successful or not. A progress display stops drawing
@@ -220,6 +223,10 @@ class Listeners(Listener):
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         for listener in self._listeners:
             listener.range_failed(worker, backup_range, kind, message)
+
+    def gave_up(self, keys: Sequence[tuple[bytes, bytes]]) -> None:
+        for listener in self._listeners:
+            listener.gave_up(keys)
 
     def finished(self) -> None:
         for listener in self._listeners:

@@ -45,7 +45,8 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
     from bkctl.ui.progress.json_progress import log_report
 
     for note in report.notes:
-        log.info("notice", note)
+        if not log.has_warned(note):
+            log.info("notice", note)
     may_be_empty = is_part or report.start_ts or report.mode == "raw"
     if report.is_published and not (report.total_kvs or may_be_empty):
         log.warning("empty", _EMPTY)
@@ -165,7 +166,10 @@ def _log_replicas(report: Report) -> None:
     if unapplied_entries:
         entries = format_count(unapplied_entries, "Raft log entry", "Raft log entries")
         message += f"; {entries} {'was' if unapplied_entries == 1 else 'were'} not applied"
-    log.warning("replicas", f"{message}; see report.json", regions=len(unconfirmed))
+    # A healthy follower cannot confirm its writes either.
+    (log.warning if behind else log.caveat)(
+        "replicas", f"{message}; see report.json", regions=len(unconfirmed)
+    )
 
 
 def _log_lost(report: Report) -> None:

@@ -119,8 +119,10 @@ def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -
 
     with _running("part of a backup", request, reporting) as (listener, stop):
         outcome = take_round(request, listener, timeout, stop.is_asked, notify)
+        if outcome.sealing is not None:
+            reporting.watch.report = outcome.sealing.report
     if outcome.sealing is not None:
-        report = reporting.watch.report = outcome.sealing.report
+        report = outcome.sealing.report
         report_outcome(outcome.sealing, as_json=reporting.as_json)
     else:
         assert outcome.sealed is not None
@@ -138,9 +140,9 @@ def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -
         if outcome.is_late:
             message = (
                 f"this store came too late for backup {report.name}, which the other stores "
-                "sealed without it; there is nothing left to do"
+                "sealed without it; check this host's clock and schedule, or raise --wait"
             )
-            log.info("notice", message)
+            notify(message)
         elif own is report:
             log.info("notice", f"another store has sealed backup {report.name}")
     if code := exit_code_of_seal(report):
@@ -172,8 +174,10 @@ def _running(
     )
     with stop_on_signal() as stop:
         try:
-            progress = make_listener(reporting.progress.value, says_why=False)
+            progress = make_listener(reporting.progress.value, may_retry=True)
             yield with_job_count_notice(watch.listener(progress), reporting.asked_jobs), stop
+            errors = watch.report.errors if isinstance(watch.report, Report) else ()
+            progress.gave_up([(each.start_key, each.end_key) for each in errors])
         except BkctlError as e:
             # The code that raised CancelledError does not know the signal number.
             error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e

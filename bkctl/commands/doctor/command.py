@@ -159,7 +159,7 @@ def _examine(
     def try_out(rescue: Rescue) -> Trial:
         how = "with" if rescue.skips_damaged else "without"
         notify(Routine(f"trying a backup {how} --skip-damaged; its files are discarded"))
-        listener = make_listener(progress.value, says_why=False)
+        listener = make_listener(progress.value, may_retry=True)
         try:
             request = options_of(rescue).request(None, jobs)
         except UsageError as e:

@@ -322,11 +322,13 @@ def export(
                 report = plan_export(request, found)
             else:
                 listener = with_job_count_notice(
-                    make_listener(progress.value, says_why=False), jobs
+                    make_listener(progress.value, may_retry=True), jobs
                 )
                 report = export_rows(
                     request, found, destination, executor, listener, stop.is_asked, options.notify
                 )
+                failed = (each.backup_range for each in report.failures)
+                listener.gave_up([(each.raw_start_key, each.raw_end_key) for each in failed])
     print_report(report, as_json=output.json)
     if report.is_cancelled:
         raise CancelledError(

@@ -24,11 +24,12 @@ class ProgressCounters:
     """The numbers of key ranges, key-value pairs and bytes that a command has processed so far.
 
     The progress displays update these counters and show them. `clock` is a function like
-    `time.monotonic`, which is used to compute the speed and the remaining time.
+    `time.monotonic`, which is used to compute the speed and the remaining time. `may_retry` means
+    that the command may read failed ranges again.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self, clock: Callable[[], float], *, may_retry: bool = False) -> None:
+        self._clock, self.may_retry = clock, may_retry
         self.workers: dict[int, ActiveRange] = {}
         self.started(0, None)
 
@@ -117,6 +118,11 @@ class ProgressCounters:
             fraction = min(1.0, passed / self._approximate_keys)
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
+    def format_failed(self) -> str:
+        """Format the number of failed ranges, which are only unfinished until a retry ends."""
+        state = "unfinished" if self.failed and self.may_retry else "failed"
+        return f"{format_count(self.failed)} {state}"
+
     def format_summary(self, *, finished: bool = False) -> str:
         """Format the counts of ranges, keys and bytes, and the throughput, as one progress line.
 
@@ -129,7 +135,7 @@ class ProgressCounters:
             *([format_count(self.kvs, "key")] if self.kvs or not self.plain_bytes else []),
             format_size(self.plain_bytes),
             f"{format_size(self.bytes_per_second)}/s",
-            f"{format_count(self.failed)} failed",
+            self.format_failed(),
         ]
         left = self.seconds_left
         if finished:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import asdict
 
 from bkctl.process.events import DoneRange, JobRange
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.ui.progress.lines import failure_line
 from bkctl.ui.progress.periodic import PeriodicListener
 from bkctl.ui.terminal import log
@@ -17,12 +18,16 @@ class JsonListener(PeriodicListener):
     """A progress display for `--log-format json`, which logs progress as JSON events.
 
     `clock` is a function like `time.monotonic`. If `logs_progress` is false, the periodic totals
-    are omitted, but the start and each finished or failed key range are still logged.
+    are omitted, but the start and each finished or failed key range are still logged. With
+    `may_retry`, a range is logged as unfinished, and as failed only once the run has given it up.
     """
 
-    def __init__(self, clock: Callable[[], float], *, logs_progress: bool) -> None:
-        super().__init__(clock)
+    def __init__(
+        self, clock: Callable[[], float], *, logs_progress: bool, may_retry: bool = False
+    ) -> None:
+        super().__init__(clock, may_retry=may_retry)
         self._logs_progress = logs_progress
+        self._unfinished: dict[KeyRange, tuple[str, dict[str, object]]] = {}
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
         super().started(total_ranges, approximate_keys, jobs)
@@ -47,16 +52,23 @@ class JsonListener(PeriodicListener):
         super().range_done(worker, done)
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        log.detail(
-            "range_failed",
-            failure_line(backup_range, kind, message),
-            "warning",
-            **_keys(backup_range),
-            worker=worker,
-            kind=kind,
-            reason=message,
-        )
+        line = failure_line(backup_range, kind, message)
+        fields = {**_keys(backup_range), "worker": worker, "kind": kind, "reason": message}
+        if self.tally.may_retry:
+            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
+            self._unfinished[keys] = line, fields
+            line = failure_line(backup_range, kind, message, may_retry=True)
+            log.detail("range_unfinished", line, **fields)
+        else:
+            log.detail("range_failed", line, "warning", **fields)
         super().range_failed(worker, backup_range, kind, message)
+
+    def gave_up(self, keys: Sequence[tuple[bytes, bytes]]) -> None:
+        failed = KeySet.of(KeyRange(*each) for each in keys)
+        for each, (line, fields) in self._unfinished.items():
+            if failed.meets(each):
+                log.detail("range_failed", line, "warning", **fields)
+        self._unfinished.clear()
 
     def show_progress(self, *, finished: bool = False) -> None:
         tally = self.tally

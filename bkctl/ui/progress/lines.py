@@ -16,15 +16,19 @@ _MAX_SHOWN_KEY = 60
 _STREAM_ERRORS = (OSError, ValueError)
 
 
-def failure_line(backup_range: JobRange, kind: str, message: str = "") -> str:
+def failure_line(
+    backup_range: JobRange, kind: str, message: str, *, may_retry: bool = False
+) -> str:
     """Format the line that reports a key range that could not be processed.
 
-    The line shows the Region, the start and end keys, the error kind and any error message.
+    The line shows the Region, the start and end keys, the error kind and any error message. A
+    range that the run may retry is only called unfinished, and its message is left out.
     """
     start = shorten_middle(describe_key(backup_range.raw_start_key, "(start)"), _MAX_SHOWN_KEY)
     end = shorten_middle(describe_key(backup_range.raw_end_key, "(end)"), _MAX_SHOWN_KEY)
     why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
-    return printable(f"region {backup_range.region.id} [{start}, {end}) failed: {why}")
+    outcome = f"is unfinished: {kind}" if may_retry else f"failed: {why}"
+    return printable(f"region {backup_range.region.id} [{start}, {end}) {outcome}")
 
 
 class QuietStream:

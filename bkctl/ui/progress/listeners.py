@@ -25,7 +25,7 @@ def make_listener(
     stream: TextIO | None = None,
     *,
     clock: Callable[[], float] = time.monotonic,
-    says_why: bool = True,
+    may_retry: bool = False,
 ) -> Listener:
     """Create the object that displays a command's progress in the given --progress mode.
 
@@ -34,8 +34,8 @@ def make_listener(
     stderr.
 
     If the log format is JSON, progress is logged as JSON too, `none` omits only the periodic lines,
-    and `rich` raises UsageError. If `says_why` is false, failed key ranges are shown without their
-    error messages, which the run reports at its end. The returned object's methods never raise.
+    and `rich` raises UsageError. With `may_retry`, a failed key range is shown as unfinished, and
+    the run must report the remaining errors at its end. The returned object's methods never raise.
     """
     if mode not in ("auto", "rich", "plain", "none"):
         raise UsageError(f"{mode!r} is not a valid --progress mode; use auto, rich, plain or none")
@@ -46,17 +46,17 @@ def make_listener(
             raise UsageError(
                 "--progress rich cannot be combined with --log-format json; remove one of them"
             )
-        return JsonListener(clock, logs_progress=mode != "none")
+        return JsonListener(clock, logs_progress=mode != "none", may_retry=may_retry)
     stream = stream or sys.stderr
     if mode == "none" or stream is None:  # a closed stderr is None
         return Listener()
     if mode == "rich" or (mode == "auto" and is_screen(stream)):
         from bkctl.ui.progress.live import RichListener
 
-        live = RichListener(QuietStream(stream), clock, says_why=says_why)
-        recorded = PlainListener(LogFileOnlyStream(), clock, says_why=says_why)
+        live = RichListener(QuietStream(stream), clock, may_retry=may_retry)
+        recorded = PlainListener(LogFileOnlyStream(), clock, may_retry=may_retry)
         return Listeners(live, recorded) if log.is_kept() else live
-    return PlainListener(QuietStream(stream), clock, says_why=says_why)
+    return PlainListener(QuietStream(stream), clock, may_retry=may_retry)
 
 
 def is_screen(stream: TextIO) -> bool:
@@ -72,14 +72,14 @@ class PlainListener(PeriodicListener):
     """
 
     def __init__(
-        self, stream: QuietStream, clock: Callable[[], float], *, says_why: bool = True
+        self, stream: QuietStream, clock: Callable[[], float], *, may_retry: bool = False
     ) -> None:
-        super().__init__(clock)
-        self._stream, self._shows_errors = stream, says_why
+        super().__init__(clock, may_retry=may_retry)
+        self._stream = stream
 
     def show_progress(self, *, finished: bool = False) -> None:
         self._stream.line(self.tally.format_summary(finished=finished))
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        self._stream.line(failure_line(backup_range, kind, message if self._shows_errors else ""))
+        self._stream.line(failure_line(backup_range, kind, message, may_retry=self.tally.may_retry))
         super().range_failed(worker, backup_range, kind, message)

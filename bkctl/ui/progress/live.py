@@ -34,14 +34,14 @@ class RichListener(Listener):
         clock: Callable[[], float],
         width: int | None = None,
         *,
-        says_why: bool = True,
+        may_retry: bool = False,
     ) -> None:
         """Create a live progress display on `stream`, which must be a terminal."""
         file = cast("IO[str]", stream)
         self._console = Console(file=file, force_terminal=True, width=width, highlight=False)
-        self._tally = ProgressCounters(clock)
+        self._tally = ProgressCounters(clock, may_retry=may_retry)
         self._is_over = False
-        self._shows_errors = says_why
+        self._failure_style = "yellow" if may_retry else "red"
         self._live = Live(
             get_renderable=self._render,
             console=self._console,
@@ -65,8 +65,8 @@ class RichListener(Listener):
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         self._tally.range_failed(worker, backup_range)
-        line = Text(failure_line(backup_range, kind, message if self._shows_errors else ""), "red")
-        self._console.print(line, soft_wrap=True)
+        line = failure_line(backup_range, kind, message, may_retry=self._tally.may_retry)
+        self._console.print(Text(line, self._failure_style), soft_wrap=True)
         self._live.refresh()
 
     def finished(self) -> None:
@@ -109,7 +109,7 @@ class RichListener(Listener):
         ]
         line = Text(", ".join(figures), no_wrap=True, overflow="ellipsis")
         if tally.failed:
-            line.append(f", {format_count(tally.failed)} failed", "red")
+            line.append(f", {tally.format_failed()}", self._failure_style)
         return line
 
 

@@ -16,10 +16,10 @@ class PeriodicListener(Listener):
     Subclasses implement `show_progress`.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], *, may_retry: bool = False) -> None:
         """Create a listener that measures time with `clock`, which returns monotonic seconds."""
         self._clock = clock
-        self.tally = ProgressCounters(clock)
+        self.tally = ProgressCounters(clock, may_retry=may_retry)
         self._last = clock()
         self._is_running = False
 

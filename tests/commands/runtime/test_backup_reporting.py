@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -296,9 +297,32 @@ def test_a_failing_backup_logs_only_json(night: Night) -> None:
     assert done.code == 4
     kinds = [(event["event"], event["level"]) for event in events]
     assert kinds[:2] == [("starting", "info"), ("running", "info")]
-    assert sorted(kinds[2:4]) == [("range_done", "info"), ("range_failed", "warning")]
-    assert kinds[4:] == [("range_error", "error"), ("not_published", "error")]
-    assert (events[4]["kind"], events[4]["region_id"]) == ("key_is_locked", 1)
+    assert sorted(kinds[2:4]) == [("range_done", "info"), ("range_unfinished", "info")]
+    assert kinds[4:] == [
+        ("range_failed", "warning"),
+        ("range_error", "error"),
+        ("not_published", "error"),
+    ]
+    assert {(each["kind"], each["region_id"]) for each in events[4:6]} == {("key_is_locked", 1)}
+
+
+@pytest.mark.parametrize(
+    "display", ["--progress=plain", "--progress=rich", "--log-format=json", "--warnings-only"]
+)
+def test_a_retried_lock_is_neither_a_failure_nor_a_warning(
+    night: Night, display: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(*_: object) -> None:
+        with TikvStore(night.store.path) as store:
+            store.must_commit(b"a", 60, 70)
+
+    night.store.must_prewrite_put(b"a", b"new", b"a", 60)
+    monkeypatch.setattr("bkctl.backup.dispatch.lock_retry.pause_for", commit)
+    done = night.run("--wait-locks", "1m", display)
+    assert done.code == 0, done.stderr
+    assert not re.search(r"failed:|[1-9] failed|range_failed|warning", done.stderr)
+    assert "is unfinished: key_is_locked" in done.stderr or done.stdout + done.stderr == ""
+    assert night.samples()["bkctl_backup_last_run_warnings", frozenset()] == 0
 
 
 def test_skipped_regions_are_logged_with_the_reason(night: Night) -> None:

@@ -74,21 +74,22 @@ def test_plain_prints_a_line_every_ten_seconds_and_at_the_end(clock: Clock) -> N
 
 
 @pytest.mark.parametrize("mode", ["plain", "rich"])
-@pytest.mark.parametrize("says_why", [True, False])
+@pytest.mark.parametrize("may_retry", [True, False])
 def test_failures_are_printed_immediately_on_one_line(
-    mode: str, says_why: bool, clock: Clock
+    mode: str, may_retry: bool, clock: Clock
 ) -> None:
     stream = io.StringIO()
-    listener = make_listener(mode, stream, clock=clock, says_why=says_why)
+    listener = make_listener(mode, stream, clock=clock, may_retry=may_retry)
     listener.started(2, None, 1)
     listener.range_started(0, backup_range(5))
     listener.range_failed(0, backup_range(5), "corruption", "000012.sst: bad block\nat 4096")
-    said = "region 5 [k005, k006) failed: corruption"
+    said = f"region 5 [k005, k006) {'is unfinished' if may_retry else 'failed'}: corruption"
     try:
         assert said in stream.getvalue()
-        assert ("corruption: 000012.sst: bad block at 4096" in stream.getvalue()) is says_why
+        assert ("corruption: 000012.sst: bad block at 4096" in stream.getvalue()) is not may_retry
     finally:
         listener.finished()
+    assert ("failed" in stream.getvalue()) is not may_retry
 
 
 def test_rich_shows_the_run_and_its_workers(clock: Clock) -> None:
