@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 from msgspec import Struct
@@ -66,7 +67,7 @@ def definitions(database: str, database_id: int, tables: Sequence[Table]) -> dic
     database_key = b"DB:%d" % database_id
     documents = {(b"DBs", database_key): {"id": database_id, "db_name": _name(database)} | _COMMON}
     for table in tables:
-        documents[database_key, b"Table:%d" % table.id] = _table_info(table)
+        documents[database_key, b"Table:%d" % table.id] = table_info(table)
     return {hash_range(*field)[0]: json.dumps(each).encode() for field, each in documents.items()}
 
 
@@ -80,7 +81,8 @@ def cluster_settings() -> dict[bytes, bytes]:
     return definitions("mysql", 1, [table]) | {key: row[0]}
 
 
-def _table_info(table: Table) -> dict[str, object]:
+def table_info(table: Table) -> dict[str, Any]:
+    """Return the fields of a table's definition that determine how its rows are stored."""
     is_composite = len(table.primary_key) > 1
     indexes = [_index_info(table, n, index) for n, index in enumerate(table.indexes, 1)]
     if is_composite:

@@ -162,15 +162,12 @@ class NewStore:
             db.close()
 
     def _replace_options(self) -> None:
-        text = _OPTIONS_HEAD + "".join(
-            _FAMILY_OPTIONS.format(name=_escaped(name)) for name in self.families
-        )
         written = sorted(self.path.glob("OPTIONS-*"))
         for path in written[:-1]:
             path.unlink()
         for path in written[-1:]:
             with path.open("w", encoding="utf-8") as file:
-                file.write(text)
+                file.write(options_text(self.families))
                 file.flush()
                 os.fsync(file.fileno())
 
@@ -186,6 +183,12 @@ class NewStore:
             f"{self.path}: cannot create the store: {rocksdb_message}; check space and "
             "permissions in that directory"
         )
+
+
+def options_text(families: Iterable[str], *, tracks_wals: bool = False) -> str:
+    """Return the content of an OPTIONS file for a store with these column families."""
+    head = _OPTIONS_HEAD + ("  track_and_verify_wals_in_manifest=true\n" if tracks_wals else "")
+    return head + "".join(_FAMILY_OPTIONS.format(name=_escaped(name)) for name in families)
 
 
 def ingest_named(

@@ -1,0 +1,91 @@
+"""Define the sizes of the production-shaped store, and the description that is saved with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.codec.crc64 import crc64
+from bkctl.errors import UsageError
+from bkctl.process.files.small import read_small
+
+FULL_ROWS = 20_000_000
+"""The value of --rows that gives the full size."""
+
+_DESCRIPTION = "bkctl-bench.json"
+
+
+class Shape(Struct, frozen=True):
+    """The sizes of a store. Those of the MANIFEST, the WAL and the Raft log are in bytes."""
+
+    manifest: int
+    files: int
+    wal: int
+    raft_log: int
+    regions: int
+    tables: int
+
+    @classmethod
+    def of(cls, rows: int) -> Shape:
+        """Return the sizes for a value of --rows. They are proportional to it, above a minimum."""
+        sizes = zip(msgspec.structs.astuple(_FULL), msgspec.structs.astuple(_LEAST), strict=True)
+        return cls(*(max(least, full * rows // FULL_ROWS) for full, least in sizes))
+
+
+# TiKV's default limits for the MANIFEST, the WAL and Raft Engine.
+_FULL = Shape(128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000)
+_LEAST = Shape(32 << 10, 20, 1 << 20, 2 << 20, 30, 20)
+
+
+class Content(Struct):
+    """The number, bytes and checksum of key-value pairs, as a backup reports them."""
+
+    kvs: int = 0
+    size: int = 0
+    crc64xor: int = 0
+
+    def add(self, key: bytes, value: bytes) -> None:
+        """Count a pair with an unencoded key."""
+        self.kvs += 1
+        self.size += len(key) + len(value)
+        self.crc64xor ^= crc64(key + value)
+
+
+class Description(Struct, frozen=True):
+    """The facts about a generated store, which come from the generator and not from a reader.
+
+    - `shape`: the sizes that it really has.
+    - `unflushed`: the bytes of the WAL's writes that are not in SST files.
+    - `content`: what a full backup at `end_ts` holds.
+    - `table`, `table_content`: the name and the rows of a table that has rows in SST files, rows
+      only in the WAL, and rows only in the Raft log.
+    """
+
+    shape: Shape
+    unflushed: int
+    end_ts: int
+    content: Content
+    table: str
+    table_content: Content
+
+    def save(self, store: Path) -> None:
+        """Write the description into the store's data directory."""
+        (store / _DESCRIPTION).write_bytes(msgspec.json.encode(self) + b"\n")
+
+
+def description_of(store: Path) -> Description | None:
+    """Return the description in a data directory, or None if it is not a production-shaped store.
+
+    Raise UsageError if the description cannot be read.
+    """
+    path = store / _DESCRIPTION
+    try:
+        return msgspec.json.decode(read_small(path, 1 << 20), type=Description)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, ValueError) as e:
+        raise UsageError(
+            f"{path}: cannot read the store's description ({e}); generate the store again"
+        ) from None
