@@ -88,7 +88,8 @@ def find_rounds(
     scope = request.scope.checked_of(ident.api_version, request.source.path)
     tables = () if request.tables is None else tuple(request.tables.texts)
     own = ident.cluster_id, scope.mode, scope.window, tables, scope.family if scope.is_raw else ""
-    for folder, each in sorted(rounds, key=lambda pair: -pair[1].open_until):
+    # The closing times do not give the order, because each round can have its own --wait.
+    for folder, each in sorted(rounds, key=lambda pair: -pair[1].end_ts):
         if (each.cluster_id, each.mode, each.window, each.tables, each.family) == own:
             yield folder, each
 
