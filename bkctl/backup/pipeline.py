@@ -21,6 +21,7 @@ from msgspec import structs
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.backup.finalize.br_schemas import with_schemas
 from bkctl.backup.finalize.recovery_point import (
     is_clock_behind,
@@ -28,7 +29,13 @@ from bkctl.backup.finalize.recovery_point import (
     is_older_than_base,
     with_store_states,
 )
-from bkctl.backup.finalize.report import capture_lineages, make_meta, make_report, refusal_report
+from bkctl.backup.finalize.report import (
+    capture_lineages,
+    describe_store_problems,
+    make_meta,
+    make_report,
+    refusal_report,
+)
 from bkctl.backup.finalize.resume import (
     BY_TABLE,
     build_resume_settings,
@@ -91,6 +98,10 @@ _CLOCK_IS_BEHIND = (
     "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
     "Correct the clock, or specify --pd or --gc-safe-point"
 )
+_WORKER_WAS_LOST = (
+    "a worker process was lost, and its ranges were read again; check the hosts for crashes and "
+    "for lack of memory"
+)
 _GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"
 
 
@@ -119,6 +130,18 @@ def take_backup(
     if executor is None:
         with backup_workers(request.jobs) as own:
             return take_backup(request, listener, is_cancelled, own, notify)
+    attempt = partial(_take_backup, request, listener, is_cancelled, executor, notify)
+    # Once the name is reserved, `run_plan` handles the loss of a reader itself.
+    return despite_lost_readers(attempt, notify)
+
+
+def _take_backup(
+    request: BackupRequest,
+    listener: Listener,
+    is_cancelled: Callable[[], bool],
+    executor: Executor,
+    notify: Callable[[str], None],
+) -> Report:
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
     started_at = time.time()
@@ -144,6 +167,8 @@ def take_backup(
             return refusal_report(job, read)
         if read.refused and read.ranges:
             notify(_describe_refused_ranges(read))
+        for warning in describe_store_problems(job):
+            notify(warning)
         read, claimed = _claim(job, with_store_states(job, read), notify)
         result = run_plan(job, read, claimed, context)
         if has_unreadable_keys(job, result):
@@ -159,6 +184,8 @@ def take_backup(
             else:
                 abandoned.delete()
             result = run_plan(job, read, claimed, context)
+        if result.has_losses and not (result.failures or result.cancelled):
+            notify(_WORKER_WAS_LOST)
         if is_clock_behind(job, result.newest_ts):
             notify(_CLOCK_IS_BEHIND)
         elif not (job.base.name or is_complete_at_end_ts(job, result.newest_ts)):
@@ -167,7 +194,7 @@ def take_backup(
             )
             job = structs.replace(job, base=with_reached(storage, subject, job.base))
         report = structs.replace(summarize_run(job, read, claimed, result), pace=notes.pace)
-        return _publish(job, read, claimed, result, report, lock)
+        return _publish(job, read, claimed, result, report, lock, notify)
 
 
 def _as_partial(job: Job) -> Job:
@@ -464,6 +491,7 @@ def _publish(
     result: RunResult,
     report: Report,
     lock: RepositoryLock,
+    notify: Callable[[str], None],
 ) -> Report:
     """Finalize the backup if all ranges succeeded, otherwise write only its report; return the
     report.
@@ -481,6 +509,7 @@ def _publish(
             request.cipher,
             required=bool(request.schemas),
             wanted=request.tables,
+            notify=notify,
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
     report = structs.replace(report, lineages=claimed.lineages)
@@ -488,9 +517,9 @@ def _publish(
     if request.gc_hold is not None:
         request.gc_hold.move_on()
     with contextlib.suppress(StorageError):  # the backup is already finalized
+        claimed.backup_dir.remove_unnamed({file.name for file in meta.files})
+    with contextlib.suppress(StorageError):
         remove_checkpoints(job.storage, job.name)
-        if result.has_losses:
-            claimed.backup_dir.remove_unnamed({file.name for file in result.files})
     return report
 
 

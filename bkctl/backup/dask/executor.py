@@ -33,6 +33,7 @@ from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
 from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.dispatch.executor import StoreJob
+from bkctl.backup.dispatch.lost_readers import ReaderLostError
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.open_store import OpenStore
@@ -103,7 +104,13 @@ class DaskExecutor:
         self._shared_files = [path]
         for own in self._readers:
             for agent in own.agents:
-                agent.ask(WorkerStore.receive_file, path, path.read_bytes())
+                self._send_file(agent, path)
+
+    @staticmethod
+    def _send_file(agent: RemoteAgent, path: Path) -> None:
+        # The job that is sent next reports the loss, and is repeated elsewhere.
+        with contextlib.suppress(ReaderLostError):
+            agent.ask(WorkerStore.receive_file, path, path.read_bytes())
 
     @property
     def busy(self) -> bool:
@@ -398,7 +405,7 @@ class DaskExecutor:
         self._writers.add(number)
         agent.writer = number
         for path in self._shared_files:
-            agent.ask(WorkerStore.receive_file, path, path.read_bytes())
+            self._send_file(agent, path)
 
 
 @contextlib.contextmanager

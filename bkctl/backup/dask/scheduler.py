@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.backup.dask import bridge
+from bkctl.backup.dispatch.lost_readers import ReaderLostError
 from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError, missing_library
 
 _CONNECT_SECONDS = 15.0
@@ -46,7 +47,7 @@ class DaskWorker(Struct, frozen=True):
         return self.address if self.name == self.address else f"{self.name} ({self.address})"
 
 
-class WorkerLostError(WorkerDiedError):
+class WorkerLostError(ReaderLostError):
     """A Dask worker was lost, together with its running tasks."""
 
 

@@ -1,4 +1,4 @@
-"""Name the stores of a cluster that a backup did not read, for example because they are down."""
+"""Name the stores of a cluster that a backup did not read, or whose TiKV was stopped."""
 
 from __future__ import annotations
 
@@ -28,3 +28,14 @@ def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int])
     names = ", ".join(map(str, absent))
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
     return (f"{subject} not read, so the backup uses only the replicas on the other stores",)
+
+
+def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
+    """Return a warning for each store that is stopped while others run, given by store ID."""
+    if not any(is_live.values()):
+        return ()
+    return tuple(
+        f"TiKV is not running on store {store_id}, although it runs on other stores of the cluster"
+        for store_id in sorted(is_live)
+        if not is_live[store_id]
+    )

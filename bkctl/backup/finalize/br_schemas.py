@@ -74,6 +74,7 @@ def with_schemas(
     *,
     required: bool = False,
     wanted: TableFilter | None = None,
+    notify: Callable[[str], None] = lambda message: None,
 ) -> tuple[BackupMeta, tuple[str, ...]]:
     """Add TiDB's table schemas to a full backup's metadata, so that br can restore the tables.
 
@@ -82,7 +83,8 @@ def with_schemas(
 
     `covered` are the key ranges in the backup. Tables that are not entirely within them are
     omitted, because br would restore them incompletely; all tables are omitted if some of TiDB's
-    meta keys are missing. `wanted` is the backup's table filter.
+    meta keys are missing. `wanted` is the backup's table filter. `notify` also receives the note
+    if no schemas can be read.
 
     Raise StorageError if the files cannot be read back, and CorruptionError if schemas are
     `required` but none can be read.
@@ -100,10 +102,12 @@ def with_schemas(
     except CorruptionError as e:
         if required:
             raise
-        return meta, (
+        note = (
             f"TiDB's schemas cannot be read: {e}; br will treat this backup as TxnKV data "
-            "without tables",
+            "without tables"
         )
+        notify(note)
+        return meta, (note,)
     if required and described.tables is None:
         raise CorruptionError("the backup contains no TiDB schemas; run it again without --schemas")
     return described, (*_notes(described, missing, wanted), *table_notes)

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from bkctl import __version__
 from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.finalize.absent_stores import describe_absent_stores
+from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
@@ -96,6 +96,12 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         ),
     )
     return with_statistics(report, result)
+
+
+def describe_store_problems(job: Job) -> tuple[str, ...]:
+    """Return warnings about the stores that are missing or stopped."""
+    is_live = {source.ident.store_id: source.is_live for source in job.stores.sources}
+    return *_absent_stores(job), *describe_stopped_stores(is_live)
 
 
 def _absent_stores(job: Job) -> tuple[str, ...]:

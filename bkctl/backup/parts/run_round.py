@@ -28,8 +28,14 @@ from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
 from bkctl.backup.parts.settings import find_round_settings
 from bkctl.backup.pipeline import build_backup_identity, find_start
 from bkctl.codec.tso import physical_ms
-from bkctl.errors import BkctlError, CancelledError, RepositoryLockedError
-from bkctl.process.events import Listener
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    RepositoryLockedError,
+    StorageError,
+)
+from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 
@@ -39,6 +45,8 @@ _LOCK_SECONDS = 600.0
 _SNAPSHOT_SECONDS = 600.0
 """How much longer a round that cannot be sealed waits for the snapshot of a store that joined."""
 _TAKEOVERS = 2
+_FAULTS = (CorruptionError.kind, StorageError.kind, BkctlError.kind)
+"""The kinds of errors that a healthy cluster does not have, unlike locks and changed Regions."""
 _IDLE_SECONDS = 30.0
 """How long the other stores get to start a takeover before this store gives up."""
 _RECENT_MS = 1_800_000
@@ -161,10 +169,11 @@ class _Member:
                 if refusal is not None and refusal.report.is_published:
                     return RoundOutcome(self._own, refusal)
                 if refusal is not None and refusal.can_take_over and takeovers < _TAKEOVERS:
-                    self._notify(
+                    message = (
                         f"backup {self._folder.name} has unfinished key ranges, and no store is "
                         "working on them; this store takes them over from a new snapshot"
                     )
+                    self._notify(Routine(message))
                     # The locks have been waited for once, which is all that --wait-locks allows.
                     waits = self._request.wait_locks if not takeovers else None
                     self._request = replace(self._request, wait_locks=waits)
@@ -187,6 +196,10 @@ class _Member:
         )
         if outcome.report.status == "cancelled":
             raise CancelledError(0)
+        # Another store may take these ranges over, and the round then ends without an error.
+        faults = [each for each in outcome.report.errors if each.kind in _FAULTS]
+        for kind, message in {each.kind: each.message for each in reversed(faults)}.items():
+            self._notify(f"this store leaves some of its ranges to the others: {kind}: {message}")
         return outcome
 
     def _seal(self, active_at: float) -> SealOutcome | None:

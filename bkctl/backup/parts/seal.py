@@ -21,7 +21,7 @@ from msgspec import Struct, field, structs
 
 from bkctl import __version__
 from bkctl.backup.dispatch.unchanged_files import UNCHANGED
-from bkctl.backup.finalize.absent_stores import describe_absent_stores
+from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
@@ -115,16 +115,21 @@ def seal(
         settings = read_settings(folder)
         for store_id in folder.store_ids("state", "lock"):
             held.enter_context(folder.lock(store_id, "seal", notify, wait_lock))
-        return _Sealing(folder, settings, started_at, allow_gaps).run(lock)
+        return _Sealing(folder, settings, started_at, allow_gaps, notify).run(lock)
 
 
 class _Sealing:
     """One attempt to check and finalize a backup that was taken with `--part`."""
 
     def __init__(
-        self, folder: PartsFolder, settings: PartSettings, started_at: float, allow_gaps: bool
+        self,
+        folder: PartsFolder,
+        settings: PartSettings,
+        started_at: float,
+        allow_gaps: bool,
+        notify: Callable[[str], None],
     ) -> None:
-        self._folder, self._settings = folder, settings
+        self._folder, self._settings, self._notify = folder, settings, notify
         self._started_at, self._allow_gaps = started_at, allow_gaps
         self._problems = _Problems()
         self._plain = False
@@ -453,6 +458,15 @@ class _Sealing:
         commands = tuple(remedies[store_id] for store_id in sorted(remedies))
         return SealOutcome(report, commands, can_take_over)
 
+    def _describe_store_problems(self, quorum: Quorum) -> Iterator[str]:
+        """Yield a warning for each store that is missing or stopped, or whose run has died."""
+        is_live = {state.store_id: state.is_live for state in self._all}
+        yield from describe_absent_stores(quorum.choices, is_live)
+        yield from describe_stopped_stores(is_live)
+        for store_id in is_live:
+            if self._folder.read_report(store_id) is None:
+                yield f"the backup on store {store_id} stopped before it had finished its share"
+
     def _publish(
         self, report: Report, gathered: Gathered, quorum: Quorum, lock: RepositoryLock
     ) -> Report:
@@ -483,11 +497,16 @@ class _Sealing:
 
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
         if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
-            meta, notes = with_schemas(self._folder.backup_dir, meta, report.covered or ())
+            meta, notes = with_schemas(
+                self._folder.backup_dir, meta, report.covered or (), notify=self._notify
+            )
             report = structs.replace(report, notes=(*report.notes, *notes))
+        warnings = list(self._describe_store_problems(quorum))
         report = self._folder.backup_dir.publish(meta, report, check)
         with contextlib.suppress(StorageError):  # the backup is already finalized
             self._folder.clear(file.name for file in files)
+        for warning in warnings:
+            self._notify(warning)
         return report
 
 

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import Struct, structs
 
+from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.plan.open_stores import RenewableStores
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.framework.declare import ReadAll, option, required
+from bkctl.commands.framework.declare import ReadAll, notify, option, required
 from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.raw_kv import RawOfVersion
@@ -159,23 +160,32 @@ def ranges(
     if not keys.named:
         start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
         scope = structs.replace(scope, start_key=start_key, end_key=end_key)
+
+    def plan_once(executor: Executor | None) -> tuple[_PlanOutput, Scope]:
+        with _opened(opening, scope, choice, access.allow_minority, executor) as opened:
+            version = (
+                (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
+            )
+            own = scope.of_version(version)
+            plan_output = _make_plan(choice, opened, store_id, own, pd, secured)
+            if opened is not None and not raw.raw and (choose or not (output.json or csv)):
+                plan_output = _with_tables(
+                    plan_output, opened.stores, window.end, choose, opening[0].work_dir, executor
+                )
+            if opened is not None and window.start and not raw.raw and not read_all:
+                from bkctl.backup.plan.build_plan import plan_changes
+
+                plan = plan_changes(
+                    plan_output.plan, opened.stores, window.start, window.end, executor
+                )
+                plan_output = structs.replace(plan_output, plan=plan)
+        return plan_output, own
+
     with (
         naming_region_map(choice),
         contextlib.nullcontext() if remote is None else remote_workers(remote) as executor,
-        _opened(opening, scope, choice, access.allow_minority, executor) as opened,
     ):
-        version = (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
-        scope = scope.of_version(version)
-        plan_output = _make_plan(choice, opened, store_id, scope, pd, secured)
-        if opened is not None and not raw.raw and (choose or not (output.json or csv)):
-            plan_output = _with_tables(
-                plan_output, opened.stores, window.end, choose, opening[0].work_dir, executor
-            )
-        if opened is not None and window.start and not raw.raw and not read_all:
-            from bkctl.backup.plan.build_plan import plan_changes
-
-            plan = plan_changes(plan_output.plan, opened.stores, window.start, window.end, executor)
-            plan_output = structs.replace(plan_output, plan=plan)
+        plan_output, scope = despite_lost_readers(lambda: plan_once(executor), notify)
     _show(plan_output, scope, output.json, csv)
 
 

@@ -212,6 +212,7 @@ def verify(
         subset=part,
         log_keys=log_backup.keys(),
         work_dir=access.work_dir,
+        notify=options.notify,
     )
     is_asked = bool(names or every or store)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)

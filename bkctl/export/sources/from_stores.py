@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.backup.dispatch.split_ranges import Sizes
 from bkctl.backup.finalize.recovery_point import with_store_states
 from bkctl.backup.incremental.base_selection import Base
@@ -235,12 +236,18 @@ def store_contents(
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
-    with (
-        holding_gc(request),
-        RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
-    ):
-        contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
-        with contextlib.closing(contents):
+
+    def plan() -> tuple[StoreContents, contextlib.ExitStack]:
+        with contextlib.ExitStack() as stack:
+            reopen = partial(open_request, request, executor, is_cancelled, notify)
+            opened = stack.enter_context(RenewableStores(reopen))
+            contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
+            stack.callback(contents.close)
+            return contents, stack.pop_all()
+
+    with holding_gc(request):
+        contents, held = despite_lost_readers(plan, notify)
+        with held:
             yield contents
 
 

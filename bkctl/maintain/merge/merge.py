@@ -160,10 +160,12 @@ def merge(
         if report.status == "ok":
             meta = _meta(chain, result)
             if task.by_table:
-                meta, notes = with_schemas(backup_dir, meta, report.covered or ())
+                meta, notes = with_schemas(backup_dir, meta, report.covered or (), notify=notify)
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
             with contextlib.suppress(StorageError):  # the backup is already finalized
+                backup_dir.remove_unnamed({file.name for file in meta.files})
+            with contextlib.suppress(StorageError):
                 remove_checkpoints(storage, name)
         else:
             backup_dir.write_report(report)

@@ -7,7 +7,8 @@ cannot be completed (the storage fails, a worker dies) is an error and never cou
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.errors import BkctlError, CorruptionError, UsageError
 from bkctl.maintain.check.file import Finding, group_files_by_range
 from bkctl.maintain.check.log_backup import LogChecker
@@ -171,15 +173,17 @@ class Verifier:
         subset: Subset | None = None,
         log_keys: LogKeys = NO_LOG_KEYS,
         work_dir: Path | None = None,
+        notify: Callable[[str], None] = lambda message: None,
     ) -> None:
         """Open the repository whose backups are to be verified.
 
         `cipher` decrypts files, which only deep verification needs. With `allow_gaps`, gaps in a
         backup chain are reported but do not count as corruption. With `subset`, only that subset of
-        each backup's files is read. Errors from `open_storage` propagate.
+        each backup's files is read. `notify` receives warnings. Errors from `open_storage`
+        propagate.
         """
         self._cipher, self._log_keys, self._work_dir = cipher, log_keys, work_dir
-        self._allow_gaps, self._subset = allow_gaps, subset
+        self._allow_gaps, self._subset, self._notify = allow_gaps, subset, notify
         self._catalog: Catalog | None = None
         self._so_far: dict[str, ChainSoFar] = {}
         # Base backups whose files have already been counted.
@@ -281,8 +285,9 @@ class Verifier:
                 part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
             results += self._run(jobs, meta, listener)
             if against is not None:
-                differences, compared = self._compare(
-                    backup_dir, description, meta, against, listener
+                differences, compared = despite_lost_readers(
+                    partial(self._compare, backup_dir, description, meta, against, listener),
+                    self._notify,
                 )
                 results += compared
         damages = [*description.findings, *(f for result in results for f in result.findings)]

@@ -258,7 +258,7 @@ class BackupDir:
                 )
 
     def remove_unnamed(self, named: Collection[str]) -> None:
-        """Delete stray SST files from the backup directory, such as those left by crashed workers.
+        """Delete the SST files of ranges that failed or were interrupted, and then read again.
 
         `named` are the names of the files that belong to the backup and are kept.
         """

@@ -59,7 +59,8 @@ def test_round_is_taken_over_and_a_late_store_withdraws(
     done = part(dead3[0], storage, "0s", "--json", "--on-success", f"cat > {told}")
     assert done.code == 0, done.stderr
     assert [each["store_id"] for each in json.loads(told.read_text())["parts"]] == [2, 3]
-    assert "store 1 was not read" in done.stderr
+    assert "warning: store 1 was not read" in done.stderr
+    assert "warning: the backup on store 3 stopped before it had finished" in done.stderr
     told.unlink()
     late = part(dead3[2], storage, "0s", "--on-success", f"cat > {told}")
     assert (late.code, "came too late" in late.stderr, told.exists()) == (0, True, False), (
@@ -69,6 +70,24 @@ def test_round_is_taken_over_and_a_late_store_withdraws(
     # An hour later, the other stores have stopped taking backups, which must not go unnoticed.
     monkeypatch.setattr(run_round, "time", SimpleNamespace(time=lambda: time.time() + 3500))
     assert part(dead3[2], storage, "0s").code == 3
+
+
+def test_a_late_store_withdraws_if_an_earlier_round_had_a_longer_wait(
+    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def die(*_: object) -> None:
+        raise CancelledError(0)
+
+    storage = tmp_path / "repository"
+    for wait, stores in (("2h", dead3[1:]), ("1h", dead3[:2])):
+        for store in stores:
+            with monkeypatch.context() as patch:
+                patch.setattr(register.Joining, "joined", die)
+                patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
+                assert part(store, storage, wait).code >= 128
+        assert part(stores[0], storage, "0s").code == 0
+    late = part(dead3[2], storage, "0s")
+    assert (late.code, "warning: this store came too late" in late.stderr) == (0, True), late.stderr
 
 
 def test_store_alone_fails_and_its_stale_round_is_not_joined(

@@ -8,11 +8,13 @@ import socket
 import ssl
 import subprocess
 import sys
+from functools import partial
 
 import psutil
 import pytest
 
 from bkctl.backup.dask import open_stores
+from bkctl.backup.dask.remote import RemoteAgent
 from bkctl.backup.topology import executor
 from tests.backup.dask.machines import await_that
 from tests.backup.dask.stores import figures, window_options
@@ -170,6 +172,28 @@ def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, mo
     assert "the connection to its host was lost; continuing" in done.stderr
     local = bkctl("backup", "--db", *older, "--storage", tmp_path / "local", "--json")
     assert figures(done.document) == figures(local.document)
+
+
+@pytest.mark.parametrize("question", ["find_changes"])
+def test_a_host_that_dies_during_planning_is_left_out(hosts, tmp_path, monkeypatch, question):
+    *others, last = make_stores(tmp_path)
+    hosts.add(others)
+    port = hosts.add([last])
+    ask = RemoteAgent.ask
+
+    def kill_and_ask(agent, method, *arguments):
+        is_running = hosts.processes[port].returncode is None
+        if (agent.store.id, method.__name__) == (3, question) and is_running:
+            os.kill(hosts.processes[port].pid, signal.SIGKILL)
+        return ask(agent, method, *arguments)
+
+    monkeypatch.setattr(RemoteAgent, "ask", kill_and_ask)
+    from_last = partial(open_stores.spread_over_stores, preferred_store=3)
+    monkeypatch.setattr(open_stores, "spread_over_stores", from_last)
+    options = "--start-ts", 5, "--end-ts", END_TS, "--resolve-locks", "--warnings-only"
+    done = run(hosts, "backup", "--storage", tmp_path / "to", *options, "--json")
+    assert (done.code, done.document["total_kvs"]) == (0, len(KEYS)), done.stderr
+    assert "its host was lost; continuing without this store" in done.stderr
 
 
 def test_a_corrupt_range_is_read_from_the_other_stores(hosts, tmp_path, monkeypatch):
