@@ -3,7 +3,7 @@
 An error message is one line that names the operation, the object, the cause and the remedy. The
 class determines the exit code. `kind` is the category shown in reports, and follows TiKV's backup
 responses: key_is_locked, not_leader, region_not_found, epoch_not_match, server_is_busy, corruption,
-storage or other.
+storage, low_space or other.
 """
 
 from __future__ import annotations
@@ -117,6 +117,12 @@ class TempSpaceError(ShortageError):
     kind = "storage"
 
 
+class LowSpaceError(ShortageError):
+    """A store snapshot has released its files, so that a running TiKV does not run out of space."""
+
+    kind = "low_space"
+
+
 class RangesFailedError(BkctlError):
     """Some key ranges could not be backed up, so the backup was not finalized.
 
@@ -162,6 +168,7 @@ KINDS: frozenset[str] = frozenset(
         "server_is_busy",
         "corruption",
         "storage",
+        "low_space",
         "other",
     }
 )

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, Again, joined
+from bkctl.backup.dispatch.needed_files import NeededFiles
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance, subdivided
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
@@ -38,6 +39,7 @@ from bkctl.backup.plan.damaged_store import (
     undecided_keys,
 )
 from bkctl.backup.plan.open_stores import RenewableStores, can_repair, open_request
+from bkctl.backup.plan.renewal import Renewals, continue_after_release, require_gc_held
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.retries import (
     retry_corrupt_ranges,
@@ -49,14 +51,15 @@ from bkctl.backup.plan.retries import (
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
+from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.cluster.stores import Stores
-from bkctl.errors import UsageError
+from bkctl.errors import LowSpaceError, UsageError
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import cores
 from bkctl.regions.check import EPOCH_NOT_MATCH
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.storage.limit import RateLimit
 
 if TYPE_CHECKING:
@@ -86,7 +89,6 @@ def run_plan(
     - `specify`: a hook that can modify the workers' settings before they are sent.
     """
     request, scope = job.request, job.scope
-    job.stores.rest()
     with staging_folder(job.storage, job.staging_name, request.source.work_dir) as staging:
         task = specify(_build_task(job, read, staging))
         left = subtract_spans(read.ranges, claimed.spans(scope.has_plain_keys))
@@ -100,6 +102,8 @@ def run_plan(
         task = _prepare_lock_resolution(job, task, ranges, job.stores, context, read)
         result = _run(job, task, ranges, context, _make_size_estimator(read))
         retry = _RangeRetry(job, task, context, read.doubtful)
+        renewed = partial(_continue_after_release, retry=retry)
+        result = renewed(result)
         again = partial(_run, job, task, context=context)
         result = retry_on_other_replicas(result, read.current, again)
         # The report could not list a Region whose quorum is lost only in a retry.
@@ -112,12 +116,16 @@ def run_plan(
         )
         # A host can also be lost while locked ranges are retried.
         result = _retry_locked_ranges(
-            elsewhere(result), job, lambda locked: elsewhere(retry(locked)), context
+            renewed(elsewhere(result)),
+            job,
+            lambda locked: renewed(elsewhere(retry(locked))),
+            context,
         )
         if not read.current and can_repair(request, context.executor):
             repairing = replace(job, request=replace(request, repairs=True))
             repair = replace(retry, job=repairing)
             result = retry_corrupt_ranges(result, repair)
+            result = _continue_after_release(result, repair)
             result = (
                 _retry_locked_ranges(result, job, repair, context) if result.repairs else result
             )
@@ -129,6 +137,19 @@ def run_plan(
             context.executor.dismiss()
     result.failures += read.refused
     return result
+
+
+def _continue_after_release(result: RunResult, retry: _RangeRetry) -> RunResult:
+    """Retry the ranges whose files were released to free space, and return `result` updated."""
+    job = retry.job
+    if job.is_part:
+        return result  # the caller retries the entire per-store backup
+    renewals = Renewals(retry.context.notify, has_plain_keys=job.scope.has_plain_keys)
+
+    def again(ranges: list[BackupRange], fineness: int) -> RunResult:
+        return replace(retry, job=replace(job, fineness=fineness))(ranges)
+
+    return continue_after_release(result, again, renewals)
 
 
 def _omit_undecided_keys(
@@ -298,12 +319,16 @@ def _run(
     size_of: Callable[[BackupRange], int] | None = None,
 ) -> RunResult:
     batch_size = job.request.batch_size
+    # In salvage mode, failed ranges are read again from the same snapshots, in any store.
+    keeps_all = job.keeps_files or isinstance(job.stores, SalvagedStores)
+    needed = NeededFiles(job.stores.sources, task, ranges, keeps_all=keeps_all)
+    job.stores.rest()
     jobs = context.executor.staff(len(ranges))
     known = [brange.region.approximate_keys for brange in ranges]
     keys = None if None in known or not known else sum(count or 0 for count in known)
     context.listener.started(sum(len(members_of(brange)) for brange in ranges), keys, jobs)
     try:
-        return BackupRun(
+        result = BackupRun(
             context.executor,
             task,
             FairShares(ranges, context.executor, None if batch_size else size_of),
@@ -311,9 +336,16 @@ def _run(
             batch_size=batch_size or DEFAULT_BATCH_SIZE,
             is_cancelled=context.is_cancelled,
             numbers=context.numbers,
+            needed=needed,
         ).run()
     finally:
         context.listener.finished()
+    needed.update()
+    for number, failure in enumerate(result.failures):
+        release = needed.release_of(failure.backup_range.view)
+        if failure.kind == LowSpaceError.kind and release and not release.is_renewable:
+            result.failures[number] = replace(failure, kind="storage")
+    return result
 
 
 def _make_size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
@@ -346,7 +378,15 @@ class _RangeRetry(Struct, frozen=True):
             found = plan_and_check(
                 opened, build_plan_input(job.request, job.scope, job.store_id, cancelled)
             )
-            job = replace(job, stores=opened.stores, reads_all=True)
+            if job.fineness:
+                require_gc_held(job, opened.stores)
+            # Only the first snapshots were checked for changes that timestamps do not show.
+            base = (
+                replace(job.base, eligible_keys=NO_KEYS)
+                if job.base.name and not job.scope.has_plain_keys
+                else job.base
+            )
+            job = replace(job, stores=opened.stores, reads_all=True, base=base)
             read = plan_reads(job, found, executor.find_changes)
             usable = read.ranges
             if job.request.source.salvages:  # Newly found damage would be missing from the report.
@@ -357,9 +397,16 @@ class _RangeRetry(Struct, frozen=True):
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views, routes=None, bypassed=_bypassed(job))
+            if any(part.is_compared for part in parts):
+                task = replace(task, base=job.base.chain)
+            if job.fineness:
+                parts = _balance_ranges(
+                    parts, _with_file_sections(read, job, self.context), job, self.context
+                )
             task = _prepare_lock_resolution(job, task, parts, opened.stores, self.context, read)
             again = partial(_run, job, task, context=self.context)
-            result = retry_on_other_replicas(again(parts), read.current, again)
+            result = again(parts, size_of=_make_size_estimator(read) if job.fineness else None)
+            result = retry_on_other_replicas(result, read.current, again)
             result.repairs += read.repairs
         result.failures += [_failure(brange, read.refused) for brange, own in split if not own]
         return result
@@ -396,7 +443,11 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
         piece_end = brange.end_key if end <= planned.data_end_key else planned.end_key
         parts.append(
             structs.replace(
-                planned, start_key=next_key, end_key=piece_end, takes_all=brange.takes_all
+                planned,
+                start_key=next_key,
+                end_key=piece_end,
+                takes_all=brange.takes_all,
+                as_of=brange.as_of,
             )
         )
         next_key = piece_end
@@ -405,17 +456,31 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
 
 def _with_file_sections(read: ReadPlan, job: Job, context: RunContext) -> ReadPlan:
     """Return the plan with the large SST files of local stores divided, for size estimates."""
-    if job.base.contents or job.base.sums:
+    if (job.base.contents or job.base.sums) and job.fineness <= 1:
         return read  # The ranges keep the bounds of the base backup's digests.
     if job.request.cipher is not None:
         return read  # The report would reveal keys from inside the files.
     reads = list(read.reads)
     for view, each in enumerate(reads):
         if not each.view.place:
-            jobs = context.executor.jobs_in(view)
-            files = subdivided(each.files, each.view.db_dir, jobs, job.request.piece_size)
+            files = subdivided(each.files, each.view.db_dir, *_division(job, view, context))
             reads[view] = replace(each, files=files)
     return replace(read, reads=tuple(reads))
+
+
+def _division(job: Job, view: int, context: RunContext) -> tuple[int, int]:
+    """Return the number of workers for which to split a store's ranges, and the least piece size.
+
+    A running store's ranges are split for one worker too, because only a finished range releases
+    its files and survives a new snapshot.
+    """
+    jobs, piece_size = context.executor.jobs_in(view), job.request.piece_size
+    if job.request.cipher is not None:
+        piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
+    if not job.stores.sources[view].is_live:
+        return jobs, piece_size
+    fineness = max(1, job.fineness)
+    return max(2, jobs) * fineness, max(1, piece_size // fineness)
 
 
 def _balance_ranges(
@@ -427,17 +492,16 @@ def _balance_ranges(
     by store.
     """
     found: list[BackupRange] = []
-    request, piece_size = job.request, job.request.piece_size
-    if request.cipher is not None:
-        piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
+    # A range with a digest is not split, and may be too large to finish on one snapshot.
+    keeps_digests = job.fineness <= 1
     for view, own in enumerate(group_by_store(ranges, len(read.reads))):
-        if job.base.contents:
+        if job.base.contents and keeps_digests:
             own = list(cut_by_contents(own, job.base.contents))
-        elif job.base.sums:
+        elif job.base.sums and keeps_digests:
             own = cut_by_sums(own, job.base.sums)
-        reads, jobs = read.reads[view], context.executor.jobs_in(view)
+        reads, (jobs, piece_size) = read.reads[view], _division(job, view, context)
         parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
-        if request.batch_size is None:
+        if job.request.batch_size is None and job.fineness <= 1:
             parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
         found += parts
     return found

@@ -10,6 +10,7 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
+from bkctl.store.snapshot.space_guard import Needs, Release
 from bkctl.store.titan.manifest import BlobFileMeta
 
 
@@ -92,7 +93,13 @@ class OpenStore(Protocol):
         """
 
     def held_back_bytes(self) -> int:
-        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
+        """Return the most space that files took which TiKV had deleted, but that were kept open."""
+
+    def keep_only(self, needs: Needs) -> Release | None:
+        """Release the files outside `needs` once TiKV deletes them.
+
+        Return the reason if the snapshot had to release all files, and otherwise None.
+        """
 
     def rest(self) -> None:
         """Tell this object that it will not be read for a while, so that it can free resources."""

@@ -53,7 +53,7 @@ class RaftSource(Source):
         the store has no Raft log, the context manager replays RocksDB's WAL and yields None. A
         store that is being salvaged and has lost its log is treated as having an empty one.
         """
-        with self._view.replaying() as folder:
+        with self._guard.explaining(), self._view.replaying() as folder:
             yield self._raft if self._raft.begin(folder, has_wal=self._view.has_wal) else None
 
     def finish_opening(self) -> None:

@@ -41,6 +41,7 @@ from bkctl.store.snapshot.probe_process import (
     StoreCrashError,
 )
 from bkctl.store.snapshot.snapshot import StoreSnapshot
+from bkctl.store.snapshot.space_guard import Needs, Release, SpaceGuard
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
@@ -185,11 +186,13 @@ class Source:
             _close_dictionaries(layout)
             raise
         snapshot = self._view
+        self._guard = SpaceGuard(snapshot)
         self.damage = snapshot.damage
         self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
+            self._guard.start()
             if options.salvages:
                 self.lost = (
                     *heal(snapshot, rebuilds=options.rebuilds),
@@ -199,7 +202,7 @@ class Source:
             self._replayer.pinned(snapshot)
             if not self._replayer.is_led:
                 if self._replayer.has_work(snapshot):
-                    with snapshot.replaying() as folder:
+                    with self._guard.explaining(), snapshot.replaying() as folder:
                         self._replayer.replay(folder, self.path)
                 self._identify()
         except BaseException as e:
@@ -305,6 +308,7 @@ class Source:
         """Remove the snapshot and stop the subprocesses; safe to call twice."""
         self._replayer.close()
         self._inspector.close()
+        self._guard.close()
         self._view.close()
         _close_dictionaries(self._layout)
 
@@ -314,8 +318,16 @@ class Source:
         return last_write(self.path)
 
     def held_back_bytes(self) -> int:
-        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
-        return self._view.held_back_bytes()
+        """Return the most space that files took which TiKV had deleted, but that were kept open."""
+        return self._guard.most_held_back()
+
+    def keep_only(self, needs: Needs) -> Release | None:
+        """Release the files outside `needs` once TiKV deletes them.
+
+        Return the reason if the snapshot had to release all files, and otherwise None.
+        """
+        self._guard.keep_only(needs)
+        return self._guard.release
 
     def moves_since(self, earlier: Lineage) -> list[Span] | None:
         return self.lineage.moves_since(earlier, self._view.edits)

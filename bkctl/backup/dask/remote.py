@@ -26,6 +26,7 @@ from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.space_guard import Needs, Release
 
 _CLOSING_SECONDS = 30.0
 _P = ParamSpec("_P")
@@ -135,6 +136,7 @@ class RemoteSource:
     """
 
     lineage = None
+    _is_lost = False
 
     def __init__(self, agent: RemoteAgent, options: SourceOptions) -> None:
         """Ask the remote agent to snapshot the store, and raise its error if that fails."""
@@ -218,6 +220,17 @@ class RemoteSource:
         except (WorkerDiedError, CancelledError):
             # The run's outcome is already decided, and must still be reported.
             return 0
+
+    def keep_only(self, needs: Needs) -> Release | None:
+        """Pass `needs` on to the agent of a running store, and return its answer if it has one."""
+        if not self.is_live or self._is_lost:
+            return None
+        try:
+            return self.agent.ask(WorkerStore.keep_only, needs)
+        except (WorkerDiedError, CancelledError):
+            # The executor reports that, and a lost agent holds no files.
+            self._is_lost = True
+            return None
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self.agent.ask(WorkerStore.without, tuple(files))

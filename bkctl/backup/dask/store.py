@@ -29,6 +29,7 @@ from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.space_guard import Needs, Release
 from bkctl.store.titan.manifest import BlobFileMeta
 
 
@@ -123,6 +124,10 @@ class WorkerStore:
 
     def held_back_bytes(self) -> int:
         return self._source.held_back_bytes()
+
+    def keep_only(self, needs: Needs) -> Release | None:
+        staging = () if self._staging is None else (self._staging,)
+        return self._source.keep_only(structs.replace(needs, outputs=(*needs.outputs, *staging)))
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self._source.without(files)

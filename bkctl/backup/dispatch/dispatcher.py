@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.backup.dispatch.executor import Executor, Runner
+from bkctl.backup.dispatch.needed_files import NeededFiles
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.worker.messages import (
     BackupTask,
@@ -28,7 +29,7 @@ from bkctl.backup.worker.messages import (
     RangeStarted,
     StorageUsed,
 )
-from bkctl.errors import NoBaseError
+from bkctl.errors import LowSpaceError, NoBaseError
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
@@ -159,8 +160,10 @@ class BackupRun:
         batch_size: int = DEFAULT_BATCH_SIZE,
         is_cancelled: Callable[[], bool] = lambda: False,
         numbers: Iterator[int] | None = None,
+        needed: NeededFiles | None = None,
     ) -> None:
         self._pool, self._task, self._progress = pool, task, progress
+        self._needed = needed
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
@@ -177,6 +180,8 @@ class BackupRun:
             if self._is_cancelled() and not self._result.cancelled:
                 self._result.cancelled = True
                 self._pool.cancel()
+            if self._needed is not None:
+                self._needed.poll()
             while not self._result.cancelled and self._pool.free and self._submit_next():
                 pass
             if not self._pool.busy:
@@ -186,7 +191,15 @@ class BackupRun:
 
     def _submit_next(self) -> bool:
         ranges = self._progress.forward(self._batch_size)
-        self._submit_new(ranges)
+        release = self._needed.release_of(ranges[0].view) if self._needed and ranges else None
+        if release is None:
+            self._submit_new(ranges)
+        else:
+            self._result.failures += (
+                RangeFailure(member, LowSpaceError.kind, release.reason)
+                for brange in ranges
+                for member in members_of(brange)
+            )
         return bool(ranges)
 
     def _submit_new(self, ranges: Sequence[BackupRange]) -> None:
@@ -246,6 +259,8 @@ class BackupRun:
 
     def _done(self, worker: int, range_event: RangeDone) -> None:
         backup_range = self._open.pop(range_event.number).backup_range
+        if self._needed is not None:
+            self._needed.end(backup_range)
         self._result.done += 1
         self._result.done_ranges.append(backup_range)
         self._result.files += range_event.files
@@ -277,11 +292,17 @@ class BackupRun:
         if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
             self._submit_new([replace(members[0], takes_all=True, is_compared=False)])
             return
-        if len(members) > 1 and kind != "storage" and not self._result.cancelled:
+        if (
+            len(members) > 1
+            and kind not in ("storage", LowSpaceError.kind)
+            and not self._result.cancelled
+        ):
             # Retry the members separately, so that only the affected ones fail.
             self._submit_new(members)
             return
         for backup_range in members:
+            if self._needed is not None:
+                self._needed.end(backup_range)
             self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key))
             self._listener.range_failed(worker, backup_range, kind, message)
 

@@ -67,6 +67,9 @@ class Job(Struct, frozen=True):
     - `may_omit`: whether keys that turn out to be unreadable during the run are omitted.
     - `running_quorums`: for a per-store backup, the IDs of the Regions that have a quorum of
       running stores among the parts, if known.
+    - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
+    - `fineness`: 0 on the first snapshots. After they have released their files, how many times
+      smaller than usual the ranges are made.
     """
 
     request: BackupRequest
@@ -84,6 +87,8 @@ class Job(Struct, frozen=True):
     knows_gc: bool = False
     running_quorums: frozenset[int] | None = None
     may_omit: bool = False
+    keeps_files: bool = False
+    fineness: int = 0
 
     @property
     def is_part(self) -> bool:

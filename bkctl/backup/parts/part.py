@@ -47,10 +47,11 @@ from bkctl.backup.phases import run_plan
 from bkctl.backup.pipeline import summarize_run
 from bkctl.backup.plan.build_plan import Regions, plan_regions, plan_store_reads
 from bkctl.backup.plan.open_stores import open_request
+from bkctl.backup.plan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
 from bkctl.backup.plan.replica_checks import chosen_notes
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
-from bkctl.errors import CancelledError, UsageError
+from bkctl.errors import CancelledError, LowSpaceError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
@@ -89,12 +90,14 @@ class Attempt(Struct, frozen=True):
     - `in_round`: whether the backup is a round, in which stores take over what others leave.
     - `takes_over`: whether the store backs up every unfinished range that it can.
     - `only`: the keys to which a retry is limited, so that it does not repeat other stores' work.
+    - `fineness`: as in `Job`; not 0 if an earlier snapshot has released its files.
     """
 
     timeout: Timeout | None
     in_round: bool = False
     takes_over: bool = False
     only: KeySet | None = None
+    fineness: int = 0
 
 
 def take_store_backup(
@@ -128,13 +131,23 @@ def take_share(
     locks, waiting = request.wait_locks, Waiting(attempt.timeout, is_cancelled)
     cluster = request.cluster if request.resolve_locks else None
     deadline = None if locks is None else locks.clock() + locks.seconds
-    freed = 0
+    freed, most_done = 0, (0, 0)
+    renewals = Renewals(notify, has_plain_keys=False)
     while True:
         outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, cluster)
         if attempt.in_round:
             failed = (KeyRange(each.start_key, each.end_key) for each in outcome.report.errors)
             attempt = structs.replace(attempt, only=KeySet.of(failed), takes_over=True)
             waiting = Waiting(None)
+        report = outcome.report
+        released = next((each for each in report.errors if each.kind == LowSpaceError.kind), None)
+        if released is not None and not is_cancelled():
+            done = report.total_bytes, report.ranges.done
+            if not renewals.begin(released.message, has_progressed=done > most_done):
+                raise LowSpaceError(f"{released.message}; {STALLED}")
+            most_done = max(most_done, done)
+            attempt = structs.replace(attempt, fineness=renewals.fineness)
+            continue
         if outcome.is_freed and freed < _MOST_FREED and not is_cancelled():
             # A follower may apply the lock resolution later.
             pause_for(freed * _FREED_PAUSE, locks or Timeout(0), is_cancelled)
@@ -224,6 +237,7 @@ def _take(
                 part.base,
                 started_at,
                 records=records_of(store_id),
+                fineness=attempt.fineness,
                 home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
                 running_quorums=running_quorums(
                     quorum.choices, {state.store_id for state in quorum.states if state.is_live}
@@ -287,6 +301,7 @@ def _run(
         _check_gc(job, part, context.notify)
     skipped = [each.record for each in mine if each.is_skipped]
     folder.write_unchanged(job.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
+    job = structs.replace(job, keeps_files=keys is META_KEYS)
     return read, claimed, run_plan(job, read, claimed, context)
 
 
@@ -295,6 +310,13 @@ def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
     scope = job.scope
     with noting_gc(part.folder):
         is_known = check_stored_safe_point(job.request, scope, job.stores)
+    if job.fineness:
+        try:
+            require_gc_held(job, job.stores)
+        except UnprotectedError as e:
+            raise LowSpaceError(
+                f"{job.stores.path}: the store's volume is low on space; {e}"
+            ) from None
     has_gc = part.state.is_live and not scope.is_raw
     if has_gc and not is_known and may_be_collected(scope.end_ts, job.start_time):
         notify(describe_unknown_safe_point(scope.end_ts))

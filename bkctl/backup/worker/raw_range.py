@@ -15,6 +15,7 @@ from bkctl.backup.worker.messages import BackupTask
 from bkctl.backup.worker.sst_pair_writer import RawWriter
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings
+from bkctl.errors import LowSpaceError
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
@@ -83,8 +84,10 @@ def backup_raw(
                     writer = RawWriter(task, saver, brange, cut)
                 writer.write(keys, values)
         return [*files, *writer.save(brange.raw_end_key)], scanner.newest_ts
-    except BaseException:
+    except BaseException as e:
         writer.abandon()
+        if isinstance(e, LowSpaceError):
+            saver.discard(files)
         raise
 
 

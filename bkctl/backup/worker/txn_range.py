@@ -15,7 +15,7 @@ from bkctl.backup.worker import raw_range as raw_ranges
 from bkctl.backup.worker.file_rotation import RangeFiles
 from bkctl.backup.worker.messages import BackupTask, RangeOutput
 from bkctl.backup.worker.uploader import PendingFile, Saver
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.errors import BkctlError, CancelledError, LowSpaceError
 from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
@@ -195,8 +195,10 @@ class Ranges:
                 segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
                 self._note_segments(brange, segments)
             return files.finish()
-        except BaseException:
+        except BaseException as e:
             files.abandon()
+            if isinstance(e, LowSpaceError):
+                files.discard()
             raise
         finally:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)

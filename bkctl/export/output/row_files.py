@@ -15,7 +15,7 @@ import numpy as np
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
-from bkctl.errors import BkctlError, CorruptionError
+from bkctl.errors import BkctlError, CorruptionError, LowSpaceError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows, SqlRows
 from bkctl.export.formats.time_zone import time_zone_converter
@@ -357,8 +357,10 @@ def export_raw(
             advance(files.total_kvs, files.total_bytes)
             files.write_raw(*batch)
         return files.finish()
-    except BaseException:
+    except BaseException as e:
         files.abandon()
+        if isinstance(e, LowSpaceError):
+            files.discard()
         raise
 
 

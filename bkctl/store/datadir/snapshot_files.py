@@ -16,11 +16,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.errors import StorageError
+from bkctl.sst.format.file_reader import FileReader, Pread
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
+from bkctl.store.datadir.released_files import guarded_folder, is_revoked, released_error
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
@@ -40,10 +43,42 @@ def open_plain(path: Path, key: FileKey | None = None) -> FileReader:
     """Open a file for reading, decrypting with `key` if given; raise StorageError on failure.
 
     A snapshot's SST and blob files are read as its `ReadPolicy` requires. Its other files are
-    copies, which were counted when they were made.
+    copies, which were counted when they were made. Opening or reading a file that the snapshot has
+    released raises LowSpaceError.
     """
-    reads = begin_reading(path.parent) if path.suffix in (".sst", ".blob") else UNRESTRICTED
+    if path.suffix not in (".sst", ".blob"):
+        return _open(path, key, os.pread)
+    reads, folder = begin_reading(path.parent), guarded_folder(path.parent)
     pread = os.pread if reads is UNRESTRICTED else reads.pread
+    if folder is None:
+        return _open(path, key, pread)
+    try:
+        reader = _open(path, key, partial(_pread_unless_released, pread, folder))
+    except StorageError:
+        if is_revoked(path):
+            raise released_error(folder) from None
+        raise
+    if not reader.size and is_revoked(reader.fileno()):
+        reader.close()
+        raise released_error(folder)
+    return reader
+
+
+def _pread_unless_released(
+    pread: Pread, folder: Path, descriptor: int, length: int, offset: int
+) -> bytes:
+    try:
+        data = pread(descriptor, length, offset)
+    except OSError:
+        if is_revoked(descriptor):
+            raise released_error(folder) from None
+        raise
+    if len(data) < length and is_revoked(descriptor):
+        raise released_error(folder)
+    return data
+
+
+def _open(path: Path, key: FileKey | None, pread: Pread) -> FileReader:
     if key is None:
         return FileReader(path, pread)
     from bkctl.store.encryption.decrypted import DecryptedFile

@@ -8,6 +8,7 @@ store, `security.encryption` locates the current and the previous master key.
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,8 @@ class TikvConfig(Struct, frozen=True):
     - `master_keys`: the master key files for encryption at rest, the current one first.
     - `kms_vendor`, `kms_key`: the vendor and key ID of a master key that is held in a KMS.
     - `kms_region`, `kms_vault`: the AWS region or the URL of the Azure key vault that has that key.
+    - `reserve_space`: the free bytes below which TiKV rejects writes, or None if unknown.
+    - `capacity`: the bytes of its volume that TiKV may use, or 0 for all.
     """
 
     path: Path
@@ -41,6 +44,8 @@ class TikvConfig(Struct, frozen=True):
     kms_key: str = ""
     kms_region: str = ""
     kms_vault: str = ""
+    reserve_space: int | None = None
+    capacity: int = 0
 
 
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
@@ -88,7 +93,15 @@ def _parse(path: Path) -> TikvConfig:
         _text(kms, "key-id"),
         _text(kms, "region"),
         _text(_table(kms, "azure"), "keyvault-url"),
+        _size(storage, "reserve-space"),
+        _size(_table(document, "raftstore"), "capacity") or 0,
     )
+
+
+def _size(table: dict[str, Any], name: str) -> int | None:
+    """Parse one of TiKV's sizes, in which KB is a power of 1024 too; return None if invalid."""
+    match = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) *([KMGTP]?)i?B?", str(table.get(name)).strip())
+    return None if match is None else int(float(match[1]) * 1024 ** " KMGTP".index(match[2] or " "))
 
 
 def _table(table: dict[str, Any], name: str) -> dict[str, Any]:

@@ -207,7 +207,9 @@ class Database:
             text = text.removeprefix("Corruption: ")
         return CorruptionError(f"{self._source}: RocksDB cannot read the store: {text}")
 
-    def _rocksdb_scan(self, family: str, lower: bytes, upper: bytes, readahead: int | None) -> Scan:
+    def _rocksdb_scan(
+        self, family: str, lower: bytes, upper: bytes, readahead: int | None
+    ) -> RecordScan:
         readahead = self._readahead if readahead is None else readahead
         if self._reads.policy.bytes_per_second is None:
             return Scan(self._family(family), lower, upper, readahead, self.error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from bkctl.store.datadir.released_files import guarded_folder
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 
 if TYPE_CHECKING:
@@ -20,6 +21,10 @@ def open_database(db_dir: Path, source: Path) -> Database:
         from bkctl.store.db.encrypted_database import EncryptedDatabase
 
         return EncryptedDatabase(db_dir, source)
+    if guarded_folder(db_dir) is not None:
+        from bkctl.store.db.live_database import open_live_database
+
+        return open_live_database(db_dir, source)
     from bkctl.store.db.database import Database
 
     return Database(db_dir, source)

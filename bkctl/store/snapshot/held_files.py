@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.open_and_link import link_open, open_sized
+from bkctl.store.datadir.released_files import held_descriptors, revoke
 
 
 class HeldFiles:
@@ -31,7 +32,7 @@ class HeldFiles:
         CorruptionError if a file is missing or has another size, SourceError if it is unreadable.
         """
         for name in self._descriptors.keys() - wanted.keys():
-            os.close(self._descriptors.pop(name))
+            self._close(name)
         self.lost.clear()
         self.add(wanted)
 
@@ -41,6 +42,7 @@ class HeldFiles:
             if name not in self._descriptors:
                 try:
                     self._descriptors[name] = open_sized(self._folder / name, size, named)
+                    held_descriptors.add(self._descriptors[name])
                 except CorruptionError as e:
                     if not self._salvages:
                         raise
@@ -48,17 +50,37 @@ class HeldFiles:
 
     def give_up(self, name: str, why: str) -> None:
         """Close an open file that turned out to be unreadable, and record it in `lost`."""
-        os.close(self._descriptors.pop(name))
+        self._close(name)
         self.lost[name] = why
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Return `length` raw, undecrypted bytes at `offset` of an open file."""
         return os.pread(self._descriptors[name], length, offset)
 
+    def _close(self, name: str) -> None:
+        descriptor = self._descriptors.pop(name)
+        held_descriptors.discard(descriptor)
+        os.close(descriptor)
+
+    def release(self, names: Iterable[str]) -> None:
+        """Give up files to which links exist; opening such a link then fails.
+
+        The descriptors stay in use until `close`, so that no link can lead to another file.
+        """
+        revoke(self._descriptors[name] for name in names)
+
+    def release_all(self) -> None:
+        """Give up all files, like `release`."""
+        self.release(self._descriptors)
+
+    def deleted(self) -> dict[str, os.stat_result]:
+        """Return the status of each open file that has been deleted from the store, by name."""
+        found = ((name, os.fstat(descriptor)) for name, descriptor in self._descriptors.items())
+        return {name: status for name, status in found if status.st_nlink == 0}
+
     def deleted_bytes(self) -> int:
         """Return the size of the open files that have been deleted from the store."""
-        found = map(os.fstat, self._descriptors.values())
-        return sum(status.st_size for status in found if status.st_nlink == 0)
+        return sum(status.st_size for status in self.deleted().values())
 
     def link_into(self, folder: Path) -> None:
         """Create a link in `folder` to each open file; raise OSError or SourceError on failure."""

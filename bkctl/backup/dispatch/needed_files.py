@@ -1,0 +1,117 @@
+"""Tell the store snapshots which keys a run still reads, so that they can release other files."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key, versioned_key
+from bkctl.mvcc.format.lock import parse_lock
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.store.snapshot.space_guard import Needs, Release
+
+if TYPE_CHECKING:
+    from bkctl.backup.worker.messages import BackupTask
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.regions.plan import BackupRange
+
+_UPDATE_SECONDS, _STOPPED_UPDATE_SECONDS = 0.1, 5.0
+# Updates take at most the inverse of this as their share of the time.
+_REST_RATIO = 50
+# The range of a lock beyond these is read from a new snapshot if its primary key was released.
+_MOST_LOCKS = 100_000
+
+
+class NeededFiles:
+    """Tracks the unfinished ranges of a run on the snapshots `sources`, by store index."""
+
+    def __init__(
+        self,
+        sources: Sequence[OpenStore],
+        task: BackupTask,
+        ranges: Collection[BackupRange],
+        *,
+        keeps_all: bool = False,
+    ) -> None:
+        """Start with all of `ranges` unfinished.
+
+        With `keeps_all`, the snapshots will be read at other keys later, and are only watched.
+        """
+        self._sources, self._keeps_all = sources, keeps_all
+        self._families = (task.family,) if task.is_raw else ("write", "default")
+        self._outputs = _local_outputs(task)
+        self._left = [_keys(r for r in ranges if r.view == view) for view in range(len(sources))]
+        self._ended: list[BackupRange] = []
+        self._primaries: list[tuple[int, KeyRange, KeyRange]] = []
+        self._releases: dict[int, Release] = {}
+        self._update_at = 0.0
+        self._is_live = any(source.is_live for source in sources)
+        if task.decides_locks and not task.is_raw and self._is_live and not keeps_all:
+            self._primaries = list(self._find_primaries(task.end_ts))
+
+    def _find_primaries(self, end_ts: int) -> Iterator[tuple[int, KeyRange, KeyRange]]:
+        """Yield each blocking transaction's store index, locked keys and primary key's versions.
+
+        The locks in remote stores are resolved before the run.
+        """
+        for view, (source, left) in enumerate(zip(self._sources, self._left, strict=True)):
+            if source.place or not left:
+                continue
+            found: dict[bytes, KeyRange] = {}
+            locks = source.records("lock", left.ranges[0].start_key, left.ranges[-1].end_key)
+            with contextlib.suppress(CorruptionError):  # The scan reports it with the range.
+                for key, value in islice(locks, _MOST_LOCKS):
+                    if (lock := parse_lock(value)).blocks(decode_data_key(key), end_ts):
+                        first = found[lock.primary].start_key if lock.primary in found else key
+                        found[lock.primary] = KeyRange(first, key + b"\0")
+            for primary, locked in found.items():
+                prefix = versioned_key(primary, MAX_TS)[:-TS_SIZE]
+                yield view, locked, KeyRange(prefix, prefix + b"\xff" * (TS_SIZE + 1))
+
+    def end(self, brange: BackupRange) -> None:
+        """Note that a range has finished or failed, and is not read from these snapshots again."""
+        self._ended.append(brange)
+
+    def release_of(self, view: int) -> Release | None:
+        """Return why a store's snapshot had released all files at the last update, if it had."""
+        return self._releases.get(view)
+
+    def poll(self) -> None:
+        """Call `update` if it is due."""
+        if time.monotonic() >= self._update_at:
+            self.update()
+
+    def update(self) -> None:
+        """Send each snapshot the keys that are still needed."""
+        started_at, (ended, self._ended) = time.monotonic(), (self._ended, [])
+        for view in {brange.view for brange in ended}:
+            self._left[view] -= _keys(brange for brange in ended if brange.view == view)
+        self._primaries = [each for each in self._primaries if self._left[each[0]].meets(each[1])]
+        primaries = KeySet.of(primary for _, _, primary in self._primaries)
+        for view, source in enumerate(self._sources):
+            keys = self._left[view] | primaries if primaries else self._left[view]
+            spans = [(each.start_key, each.end_key) for each in keys.ranges]
+            # The primary lock of a transaction can be in any store.
+            needs = Needs(self._families, spans, ("lock",), self._outputs, self._keeps_all)
+            if view not in self._releases and (release := source.keep_only(needs)) is not None:
+                self._releases[view] = release
+        now = time.monotonic()
+        least = _UPDATE_SECONDS if self._is_live else _STOPPED_UPDATE_SECONDS
+        self._update_at = now + max(least, (now - started_at) * _REST_RATIO)
+
+
+def _keys(ranges: Iterable[BackupRange]) -> KeySet:
+    return KeySet.of(KeyRange(brange.data_start_key, brange.data_end_key) for brange in ranges)
+
+
+def _local_outputs(task: BackupTask) -> tuple[Path, ...]:
+    if task.storage.scheme != "local":
+        return (task.staging,)
+    destination = Path(task.storage.path) / task.name
+    is_inside = task.staging.is_relative_to(destination)
+    return (destination,) if is_inside else (destination, task.staging)

@@ -1,0 +1,239 @@
+"""Keep a snapshot of a running store from filling that store's volume.
+
+A file that the snapshot holds costs nothing until TiKV deletes it. A thread looks for such files,
+and releases those that are no longer needed. If the others, or the files that bkctl writes on the
+volume, take too much of its free space (`bkctl.store.datadir.volume`), it releases every file.
+Reads then raise LowSpaceError, and the command continues from a new snapshot or stops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.errors import BkctlError, CancelledError, LowSpaceError
+from bkctl.process.folders import temp_file_errors
+from bkctl.process.temp_space import mebibytes
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.open_and_link import is_open
+from bkctl.store.datadir.released_files import mark_guarded, mark_released
+from bkctl.store.datadir.tikv_config import read_tikv_config
+from bkctl.store.datadir.volume import Volume
+from bkctl.store.titan.manifest import FOLDER
+
+if TYPE_CHECKING:
+    from bkctl.store.format.manifest import LiveFile
+    from bkctl.store.snapshot.snapshot import StoreSnapshot
+    from bkctl.store.titan.manifest import BlobFileMeta
+
+_POLL_SECONDS = 0.05
+_SCAN_SECONDS = 0.2
+# Between two scans of all files, the thread sleeps this many times longer than a scan takes. It
+# scans earlier if a share of the space above the reserve has gone.
+_REST_RATIO = 50
+_SPACE_STEP = 1 / 16
+
+
+class Needs(Struct, frozen=True):
+    """What a command still has to read from a store snapshot, and where it writes.
+
+    - `families`: the column families that are read in `spans`.
+    - `spans`: sorted, disjoint ranges [start, end) of data keys.
+    - `whole_families`: the column families that are read at any key.
+    - `outputs`: the local directories in which the command's files grow.
+    - `is_everything`: whether every file is needed, whatever the other fields say.
+    """
+
+    families: tuple[str, ...] = ()
+    spans: Sequence[tuple[bytes, bytes]] = ()
+    whole_families: tuple[str, ...] = ()
+    outputs: tuple[Path, ...] = ()
+    is_everything: bool = False
+
+    def include(self, family: str, smallest_key: bytes, largest_key: bytes) -> bool:
+        """Return whether a file with these keys is needed; an empty `largest_key` is unknown."""
+        if self.is_everything or family in self.whole_families:
+            return True
+        number = bisect_right(self.spans, smallest_key, key=itemgetter(1))
+        if family not in self.families or number == len(self.spans):
+            return False
+        return not largest_key or self.spans[number][0] <= largest_key
+
+
+class Release(Struct, frozen=True):
+    """Why a snapshot has released all of its files, and whether a new snapshot would help."""
+
+    reason: str
+    is_renewable: bool
+
+
+class SpaceGuard:
+    """Watches the volume of a snapshot's store until `close`, once TiKV runs on that store.
+
+    `release` is set when all files have been released.
+    """
+
+    def __init__(self, snapshot: StoreSnapshot) -> None:
+        self._snapshot = snapshot
+        self._needs: Needs | None = None
+        self._files: dict[str, LiveFile] = {}
+        self._blobs: dict[str, BlobFileMeta] = {}
+        self._thread: threading.Thread | None = None
+        self._closed = threading.Event()
+        self._most_held_back = 0
+        self.release: Release | None = None
+
+    def start(self) -> None:
+        """Start to watch the volume, unless that has begun or the store is stopped."""
+        snapshot = self._snapshot
+        if self._thread or self._closed.is_set():
+            return
+        if not (snapshot.is_live or is_open(snapshot.source)):
+            return
+        self._files = {file.name: file for file in snapshot.state.live_files}
+        self._blobs = {file.name: file for file in snapshot.blob_files}
+        own, store = snapshot.db_dir.name, snapshot.source
+        with temp_file_errors(snapshot.folder):
+            mark_guarded(snapshot.folder, {own: store, f"{own}/{FOLDER}": store / FOLDER})
+        # Titan's directory can be a link to another volume.
+        folders = {each.stat().st_dev: each for each in (store / FOLDER, store) if each.is_dir()}
+        config = read_tikv_config(store, [])
+        volumes = {device: Volume.of(folder, config) for device, folder in folders.items()}
+        thread = threading.Thread(target=self._run, args=(volumes,), name="space-guard")
+        thread.daemon = True
+        thread.start()
+        self._thread = thread
+
+    def close(self) -> None:
+        """Stop watching; safe to call twice."""
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def keep_only(self, needs: Needs) -> None:
+        """Release the files outside `needs` from now on, as soon as TiKV deletes them."""
+        self._needs = needs
+        self.start()
+
+    def most_held_back(self) -> int:
+        """Return the largest size that the deleted, but still open files have had."""
+        held = self._snapshot.held, self._snapshot.held_blobs
+        return max(self._most_held_back, sum(each.deleted_bytes() for each in held))
+
+    @contextlib.contextmanager
+    def explaining(self) -> Iterator[None]:
+        """Replace an error in the block with LowSpaceError if the files were released meanwhile."""
+        try:
+            yield
+        except (BkctlError, OSError) as e:
+            if self.release is None or isinstance(e, CancelledError):
+                raise
+            raise LowSpaceError(self.release.reason) from None
+
+    def _run(self, volumes: dict[int, Volume]) -> None:
+        scan_at, scan_below = 0.0, dict.fromkeys(volumes, 0.0)
+        while self.release is None and not self._closed.wait(_POLL_SECONDS):
+            # A failure, such as a shortage of descriptors, may be over by the next poll.
+            with contextlib.suppress(OSError):
+                free = {device: volume.free() for device, volume in volumes.items()}
+                if time.monotonic() < scan_at and all(free[n] >= scan_below[n] for n in free):
+                    continue
+                started_at = time.thread_time()
+                self._scan(volumes)
+                pause = (time.thread_time() - started_at) * _REST_RATIO
+                scan_at = time.monotonic() + max(_SCAN_SECONDS, pause)
+                for device, volume in volumes.items():
+                    room = max(free[device] - volume.reserve, free[device] / 4)
+                    scan_below[device] = free[device] - room * _SPACE_STEP
+
+    def _scan(self, volumes: dict[int, Volume]) -> None:
+        """Release the deleted files that are not needed, or all files if a volume requires it."""
+        snapshot, deleted = self._snapshot, dict.fromkeys(volumes, 0)
+        for held, is_needed in (
+            (snapshot.held, self._is_sst_needed),
+            (snapshot.held_blobs, self._is_blob_needed),
+        ):
+            found = held.deleted()
+            if unneeded := [name for name in found if not is_needed(name)]:
+                mark_released(snapshot.folder)
+                held.release(unneeded)
+            for name in found.keys() - unneeded:
+                device = found[name].st_dev if found[name].st_dev in volumes else min(volumes)
+                deleted[device] += found[name].st_size
+        self._most_held_back = max(self._most_held_back, sum(deleted.values()))
+        for device, volume in volumes.items():
+            if (release := self._check(volume, device, deleted[device])) is not None:
+                self._release_all(release)
+                return
+
+    def _is_sst_needed(self, name: str) -> bool:
+        file, needs = self._files.get(name), self._needs
+        if needs is None or file is None:
+            return True
+        return needs.include(file.family, file.smallest_key, file.largest_key)
+
+    def _is_blob_needed(self, name: str) -> bool:
+        file, needs = self._blobs.get(name), self._needs
+        if needs is None or file is None:
+            return True
+        return needs.include(BLOB_FAMILY, file.smallest_key, file.largest_key)
+
+    def _check(self, volume: Volume, device: int, deleted: int) -> Release | None:
+        free, written = volume.free(), {}
+        if volume.limits_writing(free):
+            outputs = () if self._needs is None else self._needs.outputs
+            written = {each: _size_on(device, each) for each in (self._snapshot.folder, *outputs)}
+        if not volume.capacity or not volume.is_endangered(free, deleted, sum(written.values())):
+            return None
+        state = (
+            f"{self._snapshot.source}: the store's volume has only {mebibytes(free)} free, and "
+            f"TiKV rejects writes below {mebibytes(volume.reserve)}"
+        )
+        if not volume.is_endangered(free + deleted, 0, sum(written.values())):
+            return Release(
+                f"{state}, so bkctl released {mebibytes(deleted)} of files that TiKV had deleted",
+                is_renewable=True,
+            )
+        largest = max(written, key=written.__getitem__)
+        return Release(
+            f"{state}, so bkctl stopped writing there: its files take "
+            f"{mebibytes(sum(written.values()))}, most of it in {largest}; "
+            "free some space, or move --work-dir and the destination to another volume",
+            is_renewable=False,
+        )
+
+    def _release_all(self, release: Release) -> None:
+        # Readers that fail ask for the reason, so it must be known first.
+        self.release = release
+        mark_released(self._snapshot.folder, release.reason)
+        try:
+            self._snapshot.held.release_all()
+            self._snapshot.held_blobs.release_all()
+        except OSError:
+            self.release = None
+            raise
+
+
+def _size_on(device: int, folder: Path) -> int:
+    """Return the bytes that the files below `folder` occupy on the volume `device`."""
+    size = 0
+    with contextlib.suppress(OSError):  # Files and directories come and go.
+        if folder.stat().st_dev != device:
+            return 0
+        with os.scandir(folder) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    size += _size_on(device, Path(entry))
+                elif not entry.is_symlink():
+                    with contextlib.suppress(OSError):
+                        size += entry.stat().st_size
+    return size
