@@ -88,7 +88,7 @@ FAMILIES = (
     MetricFamily(
         "last_run_held_back_bytes",
         Gauge,
-        "Size of the files that TiKV had deleted but the last run kept open, in bytes.",
+        "Peak size of the files that TiKV had deleted but the last run kept open, in bytes.",
     ),
     MetricFamily(
         "last_success_timestamp_seconds", Gauge, _last_success("Completion time (Unix time)")

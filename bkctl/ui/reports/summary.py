@@ -32,6 +32,6 @@ def print_figures(page: Page, report: Report) -> None:
     )
     if report.held_back_bytes:
         page.line(
-            f"  disk    {format_size(report.held_back_bytes)} of files that TiKV had deleted "
-            "stayed on disk until the backup ended"
+            f"  disk    up to {format_size(report.held_back_bytes)} of files that TiKV had deleted "
+            "stayed on disk during the backup"
         )
