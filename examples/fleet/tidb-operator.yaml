@@ -41,7 +41,7 @@ spec:
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.6.0
-              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
                 - secretRef: {name: bkctl-s3}
@@ -94,7 +94,7 @@ spec:
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.6.0
-              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
                 - secretRef: {name: bkctl-s3}
@@ -147,7 +147,7 @@ spec:
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.6.0
-              command: [bkctl, backup, --part, --incremental, --full-every=7d]
+              command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
                 - secretRef: {name: bkctl-s3}

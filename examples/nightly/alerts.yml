@@ -32,6 +32,23 @@ groups:
           summary: "The last backup on {{ $labels.instance }} was not published"
           description: "bkctl_backup_error_counter counts the errors by kind, and report.json lists each failed range."
 
+      - alert: BackupWarnings
+        # These are the warnings that --warnings-only prints. The alert fires until a run has none.
+        expr: bkctl_backup_last_run_warnings > 0 and bkctl_backup_last_run_status == 1
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The last backup on {{ $labels.instance }} succeeded with warnings"
+          description: "A host or PD may be down, a store corrupt, or GC not held back. Check bkctl's log."
+
+      - alert: BackupMaintenanceWarnings
+        expr: bkctl_prune_last_run_warnings > 0 or bkctl_verify_last_run_warnings > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The last prune or verify on {{ $labels.instance }} had warnings"
+          description: "The repository may have a corrupt backup, or one that cannot be removed. Check bkctl's log."
+
       - alert: BackupStoreDamaged
         expr: increase(bkctl_backup_error_counter{error="corruption"}[1d]) > 0
         labels:

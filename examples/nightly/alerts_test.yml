@@ -163,3 +163,48 @@ tests:
             exp_annotations:
               summary: "Old backups of kv1 are not removed"
               description: "The storage will fill up. Check the log of bkctl prune."
+
+  - name: warnings of a successful run are reported until a run has none
+    interval: 1h
+    input_series:
+      - series: bkctl_backup_last_run_warnings{instance="kv1"}
+        values: "0 2+0x2 0+0x2"
+      - series: bkctl_backup_last_run_status{instance="kv1"}
+        values: "1+0x6"
+      # BackupFailed covers this one.
+      - series: bkctl_backup_last_run_warnings{instance="kv2"}
+        values: "1+0x6"
+      - series: bkctl_backup_last_run_status{instance="kv2"}
+        values: "0+0x6"
+      - series: bkctl_prune_last_run_warnings{instance="kv1"}
+        values: "0 1+0x5"
+      - series: bkctl_verify_last_run_warnings{instance="kv1"}
+        values: "0 1+0x5"
+    alert_rule_test:
+      - alertname: BackupWarnings
+        eval_time: 0h
+        exp_alerts: []
+      - alertname: BackupWarnings
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels:
+              severity: ticket
+              instance: kv1
+            exp_annotations:
+              summary: "The last backup on kv1 succeeded with warnings"
+              description: "A host or PD may be down, a store corrupt, or GC not held back. Check bkctl's log."
+      - alertname: BackupWarnings
+        eval_time: 5h
+        exp_alerts: []
+      - alertname: BackupMaintenanceWarnings
+        eval_time: 0h
+        exp_alerts: []
+      - alertname: BackupMaintenanceWarnings
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels:
+              severity: ticket
+              instance: kv1
+            exp_annotations:
+              summary: "The last prune or verify on kv1 had warnings"
+              description: "The repository may have a corrupt backup, or one that cannot be removed. Check bkctl's log."

@@ -3,6 +3,7 @@
 #
 # Set the store, Region map and storage in the file that BKCTL_CONFIG names, or in BKCTL_* variables.
 # The exit code is that of the first command that fails; 6 means that another run has locked the repository.
+# A healthy run prints nothing. To keep all messages, set log-file in the configuration.
 set -eu
 
 export BKCTL_CONFIG="${BKCTL_CONFIG:-/etc/bkctl/bkctl.toml}"
@@ -13,12 +14,12 @@ backup)
     # A failed run is not resumed. The next run starts again, and `prune` removes the leftover files.
     # The end is five minutes ago, because open transactions can still commit with a recent timestamp.
     # If `pd` is set, the cluster resolves the locks of crashed clients. bkctl waits for other locks.
-    bkctl backup --incremental --full-every 7d --end-ts -5m --resolve-locks --wait-locks 10m
+    bkctl backup --incremental --full-every 7d --end-ts -5m --resolve-locks --wait-locks 10m --warnings-only
     # Wait for the repository lock, because backups of other stores may still be running.
-    bkctl prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h
+    bkctl prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h --warnings-only
     ;;
 verify)
-    bkctl verify --level deep
+    bkctl verify --level deep --warnings-only
     ;;
 *)
     echo "usage: $0 [backup|verify]" >&2

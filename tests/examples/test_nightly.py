@@ -97,17 +97,18 @@ def host(tmp_path: Path, sample_store: SampleStore) -> dict[str, str]:
 
 @pytest.mark.thorough
 def test_the_script_runs_its_nightly_and_weekly_tasks(host: dict[str, str], tmp_path: Path) -> None:
+    host = host | {"BKCTL_LOG_FILE": str(tmp_path / "log")}
     for _night in range(2):
         done = run("/bin/sh", SCRIPT, env=host)
-        assert done.returncode == 0, done.stderr
-        assert '"event": "published"' in done.stderr
+        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     backups = sorted(path.parent.name for path in (tmp_path / "repo").glob("*/backupmeta"))
     assert [name.rpartition("-")[2] for name in backups] == ["full", "incr"]
     assert (tmp_path / "bkctl.prom").exists()
     assert not (tmp_path / "logged").exists()
     done = run("/bin/sh", SCRIPT, "verify", env=host)
-    assert (done.returncode, done.stderr.count('"level": "error"')) == (0, 0), done.stderr
-    assert ": valid (level" in done.stdout
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    logged = (tmp_path / "log").read_text()
+    assert [logged.count(f'"event": "{name}"') for name in ("published", "verified")] == [2, 1]
 
 
 @pytest.mark.thorough
@@ -127,7 +128,7 @@ def test_a_dead_clients_lock_does_not_stop_a_nightly_backup(
             )
         )
         done = run("/bin/sh", SCRIPT, env=host | {"BKCTL_DB": str(cluster.store_path(1))})
-        assert done.returncode == 0, done.stderr
+        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
         assert not cluster.locks()
         assert cluster.contents() == {b"old": b"value"}
 
@@ -140,6 +141,15 @@ def test_a_failed_nightly_backup_is_logged_and_skips_pruning(
     assert done.returncode == 2
     assert "failed, exit code 2" in (tmp_path / "logged").read_text()
     assert "removed" not in done.stdout
+
+
+def test_every_scheduled_command_prints_only_warnings() -> None:
+    files = [SCRIPT, *(ROOT / "examples" / "fleet").iterdir(), ROOT / "docs" / "tutorial.md"]
+    pattern = r"^(?: +bkctl |\d+ \d+ \* .*bkctl | +command: \[bkctl,).*"
+    for file in files:
+        commands = re.findall(pattern, file.read_text(), re.M)
+        assert commands, file
+        assert all("--warnings-only" in command for command in commands), file
 
 
 def test_the_script_refuses_unknown_arguments() -> None:
