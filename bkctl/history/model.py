@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from msgspec import Struct
 
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+
+MOST_VERSIONS, MOST_BYTES = 4096, 4 << 20
+"""The versions of one key beyond this number or size are processed as a stream."""
 
 
 class Version(Struct, frozen=True, gc=False):
@@ -24,11 +27,15 @@ class Version(Struct, frozen=True, gc=False):
 
 
 class KeyHistory(Struct, frozen=True, gc=False):
-    """A raw user key's value at the start of a time range, and its versions in it, oldest first."""
+    """A raw user key's value at the start of a time range, and its versions in it, oldest first.
+
+    A row can have more versions than fit in memory, so `versions` can be read only once, and only
+    until the next key is requested.
+    """
 
     key: bytes
     before: bytes | None
-    versions: Sequence[Version]
+    versions: Iterable[Version]
 
 
 class History(Protocol):

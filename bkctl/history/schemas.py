@@ -128,6 +128,9 @@ def _read_meta_changes(
     changes: list[tuple[int, int, int, bytes | None]] = []
     for each in history.changed(SCHEMAS, SCHEMAS_END):
         name, field = split_hash_key(each.key)
+        # The other fields are counters, which can have any number of versions.
+        if name != b"DBs" and not field.startswith(b"Table:"):
+            continue
         versions = [version for version in each.versions if not version.is_lock]
         if name == b"DBs" and versions:
             id = int(field.removeprefix(b"DB:"))

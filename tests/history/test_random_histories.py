@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
+from bkctl.history.undo import plan
 from tests.export import mariadb
 from tests.history.random import model
 from tests.history.random.rounds import Round
@@ -14,11 +17,13 @@ from tests.support.soak import rounds
 SIMULATED = ("hostile", "cases", "long", "big", "blob", "odd `%s` name", "varbinary")
 
 
-def test_changes_and_undo_agree_with_the_model() -> None:
+def test_changes_and_undo_agree_with_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check 104 histories, or in a soak 1,040."""
     made, counts = tables([each for each in PAYLOADS if each.name in SIMULATED]), Counter[str]()
     with mariadb.running() as server:
         database = SimulatedDatabase(server, made)
         for seed in range(rounds(8, 80)):
+            # With a low limit, every row is planned as a hot row is.
+            monkeypatch.setattr(plan, "MOST_VERSIONS", (4096, 2, 3)[seed % 3])
             counts += Round(database, made, seed).run()
     assert all(counts[kind] for kind in model.KINDS), counts

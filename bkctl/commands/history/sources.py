@@ -166,8 +166,10 @@ def _cluster_history(
     from bkctl.history.sources.cluster import cluster_history
 
     assert sources.pd is not None
-    tls, point = sources.tls.make(), sources.gc_safe_point
-    return cluster_history(sources.pd, tls, start_ts, end_ts, notify, gc_safe_point=point)
+    tls, point, work_dir = sources.tls.make(), sources.gc_safe_point, sources.access.work_dir
+    return cluster_history(
+        sources.pd, tls, start_ts, end_ts, notify, gc_safe_point=point, work_dir=work_dir
+    )
 
 
 @contextlib.contextmanager

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 
 from bkctl.backup.plan.tidb_safe_point import parse_time
 from bkctl.codec.memcomparable import encode
@@ -51,9 +52,10 @@ class ClusterHistory:
         end_ts: int,
         notes: Sequence[str],
         notify: Callable[[str], None],
+        work_dir: Path | None = None,
     ) -> None:
         self.start_ts, self.end_ts, self.notes = start_ts, end_ts, notes
-        self.cluster_id = pd.cluster_id
+        self.cluster_id, self._work_dir = pd.cluster_id, work_dir
         self._pd, self._raw = pd, StoreClient(pd, is_raw=True)
         self._locks = ClusterLocks(pd, end_ts, notify)
 
@@ -66,7 +68,8 @@ class ClusterHistory:
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         self._locks.clear(start, end)
-        yield from key_histories(self._records(start, end), self.start_ts, self.end_ts)
+        records = self._records(start, end)
+        yield from key_histories(records, self.start_ts, self.end_ts, self._work_dir)
         check_safe_point(self._pd.gc_safe_point(), self.start_ts)
 
     def tidb_safe_point(self) -> int | None:
@@ -139,6 +142,7 @@ def cluster_history(
     notify: Callable[[str], None],
     *,
     gc_safe_point: int | None = None,
+    work_dir: Path | None = None,
 ) -> Iterator[ClusterHistory]:
     """Yield a running cluster's history, and keep GC from removing it during the block.
 
@@ -156,6 +160,6 @@ def cluster_history(
             raise ClusterError(f"--pd {endpoints}: cannot read changes without a timestamp from PD")
         end_ts, notes = limit_end(start_ts, end_ts, settled.ts)
         with holding_gc(pd, start_ts, notify):
-            history = ClusterHistory(pd, start_ts, end_ts, notes, notify)
+            history = ClusterHistory(pd, start_ts, end_ts, notes, notify, work_dir)
             check_safe_point(history.tidb_safe_point(), start_ts)
             yield history

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from bkctl.history.model import History, KeyHistory
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
@@ -37,7 +38,7 @@ class JoinedHistory:
                 yield new
                 new = next(later, None)
             if new is not None and new.key == old.key:
-                yield KeyHistory(old.key, old.before, [*old.versions, *new.versions])
+                yield KeyHistory(old.key, old.before, chain(old.versions, new.versions))
                 new = next(later, None)
             else:
                 yield old

@@ -11,20 +11,23 @@ else its value in the base chain.
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import History, KeyHistory, Version
+from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History, KeyHistory, Version
 from bkctl.mvcc.format.write import LOCK
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.log.backup import LogBackup
 from bkctl.repository.log.base import open_base, recovery_point, replay_start
 from bkctl.repository.log.schemas import ids_created_after, schemas_at
+from bkctl.repository.log.versions import LogVersion
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -56,6 +59,10 @@ def log_history(
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values:
         yield _LogHistory(chain, values, log, start_ts, end_ts, work_dir)
+
+
+def _version(logged: LogVersion) -> Version:
+    return Version(logged.commit_ts, logged.start_ts, logged.value, logged.kind == LOCK)
 
 
 class _LogHistory:
@@ -105,21 +112,22 @@ class _LogHistory:
                 return None
             return cursor.get(key)
 
-        key, before, is_known = b"", None, False
-        versions: list[Version] = []
-        for each in self._log.versions(self._replay_start, self.end_ts, start, end, self._work_dir):
-            if each.key != key:
-                if versions:
-                    yield KeyHistory(key, before if is_known else base_value(key), versions)
-                    versions = []
-                key, is_known = each.key, False
-            if each.commit_ts > start_ts:
-                is_lock = each.kind == LOCK
-                versions.append(Version(each.commit_ts, each.start_ts, each.value, is_lock))
-            elif each.kind != LOCK:
-                before, is_known = each.value, True
-        if versions:
-            yield KeyHistory(key, before if is_known else base_value(key), versions)
+        found = self._log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
+        for key, own in itertools.groupby(found, attrgetter("key")):
+            before, is_known, size = None, False, 0
+            versions: list[Version] = []
+            rest = None
+            for each in own:
+                if each.commit_ts > start_ts:
+                    versions.append(_version(each))
+                    size += len(each.value or b"")
+                    if size > MOST_BYTES or len(versions) > MOST_VERSIONS:
+                        rest = itertools.chain(versions, map(_version, own))  # noqa: B031 - its rest
+                        break
+                elif each.kind != LOCK:
+                    before, is_known = each.value, True
+            if versions:
+                yield KeyHistory(key, before if is_known else base_value(key), rest or versions)
 
     @cached_property
     def _schemas(self) -> tuple[list[DatabaseInfo], list[TableInfo]]:

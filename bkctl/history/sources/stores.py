@@ -66,7 +66,8 @@ class StoreHistory:
         return reader.databases, tuple(reader.all_tables(keep_unreadable=True))
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        read = partial(key_histories, start_ts=self.start_ts, end_ts=self.end_ts)
+        work_dir = self._request.source.work_dir
+        read = partial(key_histories, start_ts=self.start_ts, end_ts=self.end_ts, work_dir=work_dir)
         return self._read(start, end, read, skips_unchanged=True)
 
     def _take_snapshots(self) -> StoreSnapshots:

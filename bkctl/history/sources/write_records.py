@@ -1,33 +1,46 @@
 """Turns batches of write CF records and their default CF values into key histories.
 
 The records of changed keys are selected with NumPy, so no Python code runs for an unchanged key.
+A hot key, whose versions may not fit in memory, is turned from newest first to oldest first by an
+external sort.
 """
 
 from __future__ import annotations
 
+import contextlib
+import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from pathlib import Path
 
 import numpy as np
 from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.history.model import KeyHistory, Version
-from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
+from bkctl.history.model import MOST_VERSIONS, KeyHistory, Version
+from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key, decode_data_key, encode_ts
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.mvcc.format.version_batch import (
     DamagedRecordError,
     VersionKeys,
     WriteRecords,
+    decode_timestamps,
     with_timestamps,
 )
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK
 from bkctl.mvcc.scan.visible_versions import Picker
+from bkctl.repository.log.sorting import Sorter
 
 Batch = tuple[ByteStrings, ByteStrings]
 """Data keys with timestamps in ascending order, and their values. A batch is never empty."""
 
 _MOST_RECORDS = 1 << 14
+# The size of a value in the default CF is unknown until it is read, and can be megabytes.
+_MOST_LONG_VALUES = 64
+# Precedes the value of a hot key's version while it is sorted: commit_ts, start_ts and the type.
+_HEAD = struct.Struct(">QQB")
 
 
 class Records(Struct, frozen=True):
@@ -41,13 +54,27 @@ class Records(Struct, frozen=True):
     fetch: Callable[[ByteStrings], Iterable[Batch]]
 
 
-def key_histories(records: Records, start_ts: int, end_ts: int) -> Iterator[KeyHistory]:
+def key_histories(
+    records: Records, start_ts: int, end_ts: int, work_dir: Path | None = None
+) -> Iterator[KeyHistory]:
     """Yield the keys with a version in (`start_ts`, `end_ts`], in key order.
 
-    Raise CorruptionError if a record is corrupt or a value is missing.
+    Raise CorruptionError if a record is corrupt or a value is missing, and StorageError if the
+    versions of a hot key do not fit into `work_dir`.
     """
-    for keys, values in _whole_keys(_selected(records.writes, start_ts, end_ts)):
-        yield from _histories(keys, values, records, start_ts)
+    pieces = _regrouped(_selected(records.writes, start_ts, end_ts))
+    for hot_key, group in groupby(pieces, itemgetter(0)):
+        batches = (batch for _, batch in group)
+        if hot_key:
+            versions = _oldest_first(hot_key, batches, records, work_dir)
+            oldest, raw_key = next(versions), decode_data_key(hot_key)
+            if oldest.commit_ts > start_ts:
+                yield KeyHistory(raw_key, None, chain([oldest], versions))
+            else:
+                yield KeyHistory(raw_key, oldest.value, versions)
+        else:
+            for keys, values in batches:
+                yield from _histories(keys, values, records, start_ts)
 
 
 def visible_pairs(records: Records, ts: int) -> Iterator[tuple[bytes, bytes]]:
@@ -94,27 +121,77 @@ def _in_small_batches(batches: Iterable[Batch]) -> Iterator[Batch]:
             yield keys.slice(first, stop), values.slice(first, stop)
 
 
-def _whole_keys(batches: Iterable[Batch]) -> Iterator[Batch]:
-    """Regroup batches, so that all records of a key are in the same one."""
-    held: list[Batch] = []
-    last_key = b""
-    for keys, values in batches:
-        firsts = np.flatnonzero(VersionKeys.read(keys, last_key).is_new)
-        count = len(keys)
-        last_key, cut = keys[count - 1][:-TS_SIZE], int(firsts[-1]) if len(firsts) else 0
-        if cut:
-            held.append((keys.slice(0, cut), values.slice(0, cut)))
-        if held and len(firsts):
-            yield _joined(held)
-            held = []
-        held.append((keys.slice(cut, count).compact(), values.slice(cut, count).compact()))
-    if held:
-        yield _joined(held)
+def _regrouped(batches: Iterable[Batch]) -> Iterator[tuple[bytes, Batch]]:
+    """Regroup batches, so that each has either whole keys, or some records of one hot key.
+
+    Yield each with the data key of the hot key, or else with an empty key.
+    """
+    held: Batch | None = None
+    hot_key = b""
+    for batch in batches:
+        keys, values = batch if held is None else _joined([held, batch])
+        firsts = np.flatnonzero(VersionKeys.read(keys, b"").is_new)
+        bounds = np.append(firsts, len(keys))
+        counts = np.diff(bounds)
+        is_hot = counts > MOST_VERSIONS
+        if counts.max() > _MOST_LONG_VALUES:
+            is_long = _is_long(_parse(keys, values))
+            is_hot |= np.add.reduceat(is_long, firsts, dtype=np.int64) > _MOST_LONG_VALUES
+        is_hot[0] |= keys[0][:-TS_SIZE] == hot_key
+        done = 0
+        for first, stop in zip(firsts[is_hot].tolist(), bounds[1:][is_hot].tolist(), strict=True):
+            if done < first:
+                yield b"", (keys.slice(done, first), values.slice(done, first))
+            hot_key, done = keys[first][:-TS_SIZE], stop
+            yield hot_key, (keys.slice(first, stop), values.slice(first, stop))
+        if done < (last := int(firsts[-1])):
+            yield b"", (keys.slice(done, last), values.slice(done, last))
+        held = None
+        if not is_hot[-1]:
+            held = keys.slice(last, len(keys)).compact(), values.slice(last, len(keys)).compact()
+    if held is not None:
+        yield b"", held
 
 
 def _joined(batches: list[Batch]) -> Batch:
     keys, values = zip(*batches, strict=True)
     return ByteStrings.joined(keys), ByteStrings.joined(values)
+
+
+def _is_long(records: WriteRecords) -> np.typing.NDArray[np.bool_]:
+    is_long: np.typing.NDArray[np.bool_] = (records.types == PUT) & (records.short_lengths < 0)
+    return is_long
+
+
+def _oldest_first(
+    data_key: bytes, batches: Iterable[Batch], source: Records, work_dir: Path | None
+) -> Iterator[Version]:
+    """Yield the versions of one key, after reading all of its records and values."""
+    with contextlib.closing(Sorter(work_dir)) as by_commit:
+        # The default CF is ordered by start_ts, which need not be the order of the commits.
+        with contextlib.closing(Sorter(work_dir)) as by_start:
+            for keys, stored in batches:
+                records = _parse(keys, stored)
+                starts, is_long = records.start_ts(np.arange(len(keys))), _is_long(records)
+                columns = (decode_timestamps(keys), starts, records.types)
+                heads = list(map(_HEAD.pack, *(each.tolist() for each in columns)))
+                lengths = np.maximum(records.short_lengths, 0)
+                short_starts = np.where(lengths > 0, records.short_starts, 0)
+                values = ByteStrings(records.data, short_starts, lengths).tolist()
+                by_commit.add([heads[n] + values[n] for n in np.flatnonzero(~is_long).tolist()])
+                long_rows = np.flatnonzero(is_long).tolist()
+                by_start.add([encode_ts(int(starts[n])) + heads[n] for n in long_rows])
+            wanted = chain.from_iterable(by_start.batches())
+            while some := list(islice(wanted, _MOST_RECORDS)):
+                long_heads = (each[TS_SIZE:] for each in some)
+                default_keys = ByteStrings.of([data_key + each[:TS_SIZE] for each in some])
+                for _, chunk in source.fetch(default_keys):
+                    by_commit.add([next(long_heads) + value for value in chunk.tolist()])
+        for entry in chain.from_iterable(by_commit.batches()):
+            commit_ts, txn, kind = _HEAD.unpack_from(entry)
+            yield Version(
+                commit_ts, txn, entry[_HEAD.size :] if kind == PUT else None, kind == LOCK
+            )
 
 
 def _histories(

@@ -12,7 +12,6 @@ nothing to do.
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from itertools import pairwise
 
 from msgspec import Struct
 
@@ -34,42 +33,74 @@ class Decision(Struct, frozen=True):
     conflicting: Sequence[int] = ()
 
 
+class LaterWrites(Struct, gc=False):
+    """What the transactions after a change did to its row, in a size that does not grow with them.
+
+    - `current`: the row after the last write, or at first after the change.
+    - `had_row`, `lacked_row`: whether any write left a row, and whether any left none.
+    - `had_repeat`: whether a write left the row's values as they were.
+    - `written`: the columns that a write changed.
+    """
+
+    current: Row | None
+    had_row: bool = False
+    lacked_row: bool = False
+    had_repeat: bool = False
+    written: frozenset[int] = frozenset()
+
+    def add(self, row: Row | None) -> None:
+        """Record the row after the next write.
+
+        A transaction that only locked the row repeats the previous image, because an UPDATE that
+        sets the same values leaves nothing else.
+        """
+        old, self.current = self.current, row
+        if row is None:
+            self.lacked_row = True
+            return
+        self.had_row = True
+        if row == old:
+            self.had_repeat = True
+        elif old is not None:
+            self.written = self.written.union(_differing(old, row))
+
+
 def decide(
     before: Row | None,
     after: Row | None,
-    later: Sequence[Row | None],
+    later: LaterWrites,
     automatic: Set[int],
     *,
     overwrites: bool,
 ) -> Decision:
     """Decide how to revert the change of a row from `before` to `after`.
 
-    `later` has the row after each later write. A transaction that only locked the row repeats the
-    previous image, because an UPDATE that sets the same values leaves nothing else. `automatic` are
-    the columns with ON UPDATE CURRENT_TIMESTAMP, which keep a later value without a conflict. With
-    `overwrites`, conflicting values are reset too.
+    `automatic` are the columns with ON UPDATE CURRENT_TIMESTAMP, which keep a later value without a
+    conflict. With `overwrites`, conflicting values are reset too.
     """
-    current = later[-1] if later else after
+    current = later.current
     if before is not None and after is not None:
         return _decide_update(before, after, later, automatic, overwrites)
-    is_still_absent = after is None and all(row is None for row in later)
-    if not later or is_still_absent or current == before:
+    is_untouched = not later.had_row and (after is None or not later.lacked_row)
+    if is_untouched or current == before:
         return Decision(before)
     if after is None:
         reason = INSERTED_AGAIN
     else:
-        reason = MAYBE_WRITTEN if all(row == after for row in later) else ROW_CHANGED
+        reason = ROW_CHANGED if later.lacked_row or later.written else MAYBE_WRITTEN
     return Decision(before if overwrites else current, reason, range(len(before or after or ())))
 
 
 def _decide_update(
-    before: Row, after: Row, later: Sequence[Row | None], automatic: Set[int], overwrites: bool
+    before: Row, after: Row, later: LaterWrites, automatic: Set[int], overwrites: bool
 ) -> Decision:
-    changed = [n for n, (old, new) in enumerate(zip(before, after, strict=True)) if old != new]
-    current = later[-1] if later else after
+    changed, current = _differing(before, after), later.current
     if current is None:
         return Decision(before if overwrites else None, ROW_DELETED, changed)
-    reason, written = _written_since(after, later)
+    reason, written = WRITTEN_AGAIN, later.written
+    if later.lacked_row or later.had_repeat:
+        reason = INSERTED_AGAIN if later.lacked_row else MAYBE_WRITTEN
+        written = frozenset(range(len(after)))
     pending = [n for n in changed if current[n] != before[n]]
     conflicting = [n for n in pending if n in written and n not in automatic]
     reset = {n for n in pending if n not in written or (overwrites and n in conflicting)}
@@ -77,15 +108,5 @@ def _decide_update(
     return Decision(wanted, reason if conflicting else "", conflicting)
 
 
-def _written_since(after: Row, later: Sequence[Row | None]) -> tuple[str, Set[int]]:
-    """Return the columns that later transactions may have written, and the reason."""
-    every = set(range(len(after)))
-    rows = [row for row in later if row is not None]
-    if len(rows) < len(later):
-        return INSERTED_AGAIN, every
-    written: set[int] = set()
-    for old, new in pairwise([after, *rows]):
-        if old == new:
-            return MAYBE_WRITTEN, every
-        written.update(n for n in every if old[n] != new[n])
-    return WRITTEN_AGAIN, written
+def _differing(one: Row, other: Row) -> list[int]:
+    return [n for n, (old, new) in enumerate(zip(one, other, strict=True)) if old != new]

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows, select_tables
-from bkctl.history.model import History, KeyHistory
+from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History
 from bkctl.history.schemas import PhysicalTable, physical_tables
-from bkctl.history.undo.decide import Row, decide
+from bkctl.history.undo.decide import LaterWrites, Row, decide
 from bkctl.history.undo.statements import TableStatements
 from bkctl.history.undo.steps import Conflict, Plan
 from bkctl.tidb.table_filter import TableFilter
@@ -25,12 +25,19 @@ class UndoRequest(Struct, frozen=True):
     overwrites: bool = False
 
 
-class _Affected(Struct, frozen=True, gc=False):
-    """A changed row: its images before the change, after it, and after each later write."""
+class _Affected(Struct, gc=False):
+    """A changed row: its images before the change, after it, and after each later write.
+
+    Of a hot row, `images` has only the last later writes. The others are summed up in `later`, and
+    `where` is then the condition that selected the row after them.
+    """
 
     key: bytes
     commit_ts: int
     images: list[bytes | None]
+    was_written_again: bool = False
+    later: LaterWrites | None = None
+    where: str = ""
 
 
 class _PossibleMoves:
@@ -41,10 +48,11 @@ class _PossibleMoves:
         self._has_later_write = False
 
     def add(self, rows: Iterable[_Affected]) -> None:
-        for before, after, *later in (row.images for row in rows):
+        for row in rows:
+            before, after = row.images[:2]
             if before is None or after is None:
                 self._kinds.add(before is None)
-                self._has_later_write |= any(image != after for image in later)
+                self._has_later_write |= row.was_written_again
 
     @property
     def were_written_again(self) -> bool:
@@ -75,7 +83,7 @@ def plan_undo(
             continue
         moves = _PossibleMoves()
         for part in parts:
-            for batch in _batches(_affected_rows(changed_rows(history, part), request)):
+            for batch in _batches(_affected_rows(history, part, request, with_later=True)):
                 _plan_rows(TableStatements(part), batch, request, plan)
                 moves.add(batch)
         if moves.were_written_again:
@@ -94,23 +102,51 @@ def plan_undo(
     plan.notes += _foreign_key_notes(tables, plan)
 
 
-def _affected_rows(rows: Iterable[KeyHistory], request: UndoRequest) -> Iterator[_Affected]:
-    for row in rows:
-        value, commit_ts, images = row.before, 0, list[bytes | None]()
+def _affected_rows(
+    history: History, table: PhysicalTable, request: UndoRequest, *, with_later: bool
+) -> Iterator[_Affected]:
+    for row in changed_rows(history, table):
+        value, size = row.before, 0
+        found: _Affected | None = None
         for version in row.versions:
             before, value = value, value if version.is_lock else version.value
-            is_selected = version.commit_ts <= request.end_ts and request.txn in (
-                None,
-                version.start_ts,
-            )
-            if not is_selected:
-                if images:
-                    images.append(value)
-            elif not version.is_lock:
-                commit_ts = commit_ts or version.commit_ts
-                images = [images[0] if images else before, value]
-        if images and images[0] != images[1]:
-            yield _Affected(row.key, commit_ts, images)
+            if version.commit_ts <= request.end_ts and request.txn in (None, version.start_ts):
+                if version.is_lock:
+                    continue
+                if found is None:
+                    found = _Affected(row.key, version.commit_ts, [before, value])
+                else:
+                    found = _Affected(row.key, found.commit_ts, [found.images[0], value])
+            elif with_later and found is not None and found.images[0] != found.images[1]:
+                found.images.append(value)
+                found.was_written_again |= value != found.images[1]
+                size += len(value or b"")
+                if size > MOST_BYTES or len(found.images) > MOST_VERSIONS:
+                    [(found.where, _, _, found.later)] = _decoded(TableStatements(table), [found])
+                    del found.images[2:]
+                    size = 0
+        if found is not None and found.images[0] != found.images[1]:
+            yield found
+
+
+def _decoded(
+    sql: TableStatements, batch: Sequence[_Affected]
+) -> Iterator[tuple[str, Row | None, Row | None, LaterWrites]]:
+    """Yield each row's condition, its values before and after the change, and the later writes."""
+    present = [(row.key, image) for row in batch for image in row.images if image is not None]
+    decoded = iter(sql.decode([key for key, _ in present], [image for _, image in present]))
+    for row in batch:
+        where, images = "", list[Row | None]()
+        for image in row.images:
+            where, values = (where, None) if image is None else next(decoded)
+            images.append(values)
+            if len(images) == 2:
+                where = row.where or where
+        before, after, *rest = images
+        later = row.later or LaterWrites(after)
+        for each in rest:
+            later.add(each)
+        yield where, before, after, later
 
 
 def _batches(rows: Iterable[_Affected]) -> Iterator[list[_Affected]]:
@@ -130,18 +166,11 @@ def _batches(rows: Iterable[_Affected]) -> Iterator[list[_Affected]]:
 def _plan_rows(
     sql: TableStatements, batch: Sequence[_Affected], request: UndoRequest, plan: Plan
 ) -> None:
-    present = [(row.key, image) for row in batch for image in row.images if image is not None]
-    decoded = iter(sql.decode([key for key, _ in present], [image for _, image in present]))
     counts = plan.counts[sql.name]
-    for row in batch:
-        where, images = "", list[Row | None]()
-        for image in row.images:
-            where, values = (where, None) if image is None else next(decoded)
-            images.append(values)
-        before, after, *later = images
+    for row, (where, before, after, later) in zip(batch, _decoded(sql, batch), strict=True):
         if before == after:
             continue  # only the encoding or a dropped column differs
-        current = images[-1]
+        current = later.current
         decision = decide(before, after, later, sql.automatic, overwrites=request.overwrites)
         if decision.reason:
             described = sql.describe(decision.conflicting, before, after, current)
@@ -181,7 +210,7 @@ def _find_obstacle(
     reasons = {each: table.describe_conversion(each) for each in table.definitions}
     if not general and not any(reasons.values()) and is_original:
         return ""
-    for row in _affected_rows(changed_rows(history, table), request):
+    for row in _affected_rows(history, table, request, with_later=False):
         if row.commit_ts < first.since and not history.is_net:
             return "DDL copied its rows to a new partition or table in this time range"
         if reason := general or reasons[first if history.is_net else table.at(row.commit_ts)]:

@@ -30,32 +30,58 @@ _Batches = Iterator[list[bytes]]
 _Run = tuple[int, int]
 
 
+class Sorter:
+    """Collects strings, and returns them in ascending order. It must be closed.
+
+    Methods raise StorageError if the temporary file in `work_dir` cannot be written.
+    """
+
+    def __init__(self, work_dir: Path | None) -> None:
+        self._file = _RunFile(work_dir)
+        self._runs: list[_Run] = []
+        self._held: list[bytes] = []
+        self._size = 0
+
+    def add(self, batch: list[bytes]) -> None:
+        """Add some strings."""
+        self._held += batch
+        self._size += sum(map(len, batch)) + _OVERHEAD * len(batch)
+        if self._size >= RUN_BYTES:
+            self._write_run()
+
+    def batches(self) -> _Batches:
+        """Yield all strings in batches. Call this only once."""
+        if not self._runs:
+            self._held.sort()
+            yield self._held
+            return
+        self._write_run()
+        runs, file = self._runs, self._file
+        while len(runs) > MAX_RUNS:
+            merged = file.write(_merge([file.read(run) for run in runs[:MAX_RUNS]]))
+            runs = [*runs[MAX_RUNS:], merged]
+        yield from _merge([file.read(run) for run in runs])
+
+    def close(self) -> None:
+        """Release the strings and the temporary file."""
+        self._held = []
+        self._file.close()
+
+    def _write_run(self) -> None:
+        self._held.sort()
+        self._runs.append(self._file.write([self._held]))
+        self._held, self._size = [], 0
+
+
 def sort_batches(batches: Iterable[list[bytes]], work_dir: Path | None) -> _Batches:
     """Yield the strings of `batches` in ascending order, in batches, after reading all of them.
 
     Raise StorageError if the temporary file in `work_dir` cannot be written.
     """
-    with contextlib.closing(_RunFile(work_dir)) as file:
-        runs: list[_Run] = []
-        held: list[bytes] = []
-        size = 0
+    with contextlib.closing(Sorter(work_dir)) as sorter:
         for batch in batches:
-            held += batch
-            size += sum(map(len, batch)) + _OVERHEAD * len(batch)
-            if size >= RUN_BYTES:
-                held.sort()
-                runs.append(file.write([held]))
-                held, size = [], 0
-        held.sort()
-        if not runs:
-            yield held
-            return
-        runs.append(file.write([held]))
-        del held
-        while len(runs) > MAX_RUNS:
-            merged = file.write(_merge([file.read(run) for run in runs[:MAX_RUNS]]))
-            runs = [*runs[MAX_RUNS:], merged]
-        yield from _merge([file.read(run) for run in runs])
+            sorter.add(batch)
+        yield from sorter.batches()
 
 
 def _merge(runs: list[_Batches]) -> _Batches:

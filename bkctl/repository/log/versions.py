@@ -17,9 +17,9 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import BkctlError, CorruptionError, UsageError
 from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
-from bkctl.mvcc.format.write import LOCK, PUT, parse_write
+from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK, parse_write
 from bkctl.repository.log.part_reader import Records
 
 _INVERT = bytes(range(255, -1, -1))
@@ -52,22 +52,19 @@ def sortable(
 ) -> list[bytes]:
     """Convert the records with encoded keys in `[start, end)` and times in `[min_ts, max_ts]`.
 
-    Rollbacks are dropped. So are empty values, which TiKV can log when it repeats a record.
+    Empty values are dropped; TiKV can log one when it repeats a record.
     """
     newest, oldest, length, join = encode_ts(max_ts), encode_ts(min_ts), _LENGTH.pack, b"".join
-    mark, dropped = (b"", b"R") if is_write else (b"\0", b"")
+    mark = b"" if is_write else b"\0"
     return [
         join((key[:-TS_SIZE], ts.translate(_INVERT), mark, value, length(len(key) - TS_SIZE)))
         for key, value in records
-        if newest <= (ts := key[-TS_SIZE:]) <= oldest
-        and start <= key < end
-        and value
-        and value[:1] != dropped
+        if newest <= (ts := key[-TS_SIZE:]) <= oldest and start <= key < end and value
     ]
 
 
 def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
-    """Yield the versions in the sorted results of `sortable`, without duplicates.
+    """Yield the versions in the sorted results of `sortable`, without duplicates and rollbacks.
 
     Raise CorruptionError if a record is invalid or a value is missing, and UsageError if a
     transaction has logged different values for one key.
@@ -90,6 +87,9 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                 if long_values.setdefault(ts, long_value) != long_value:
                     long_values[ts] = _AMBIGUOUS
                 continue
+            if entry[at] == ROLLBACK:
+                long_values.pop(ts, None)
+                continue
             if ts == last_ts:
                 continue
             last_ts = ts
@@ -106,15 +106,16 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                 if value is not None:
                     head_size, head_ts = record.short_value_at - 1, record.start_ts
                     head = entry[at : at + head_size]
-                elif (value := long_values.pop(record.start_ts, None)) is None:
-                    raise CorruptionError(
-                        f"the value of key {raw_key.hex().upper()}, committed at {ts} "
-                        f"({format_ts(ts)}), is missing"
-                    )
-                elif value == _AMBIGUOUS:
-                    raise UsageError(
-                        f"cannot read key {raw_key.hex().upper()} from the log backup: the bulk "
-                        f"DML that committed at {ts} ({format_ts(ts)}) wrote it twice, and the log "
-                        "does not say which value is the last. Use a later backup as the base"
-                    )
+                elif not (value := long_values.pop(record.start_ts, None)):
+                    raise _value_error(raw_key, ts, is_ambiguous=value == _AMBIGUOUS)
             yield LogVersion(raw_key, ts, record.start_ts, record.write_type, value)
+
+
+def _value_error(raw_key: bytes, commit_ts: int, *, is_ambiguous: bool) -> BkctlError:
+    key, time = raw_key.hex().upper(), f"{commit_ts} ({format_ts(commit_ts)})"
+    if not is_ambiguous:
+        return CorruptionError(f"the value of key {key}, committed at {time}, is missing")
+    return UsageError(
+        f"cannot read key {key} from the log backup: the bulk DML that committed at {time} wrote "
+        "it twice, and the log does not say which value is the last. Use a later backup as the base"
+    )

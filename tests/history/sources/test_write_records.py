@@ -5,13 +5,16 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.history.model import KeyHistory, Version
+from bkctl.history.sources import write_records
 from bkctl.history.sources.write_records import Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.repository.log import sorting
 
 KEYS = (b"", b"a", b"a\0", b"12345678", b"123456789", b"\xff" * 20)
 Stored = dict[bytes, list[tuple[int, int, bytes, bytes, int]]]
@@ -67,7 +70,13 @@ def value_at(records, ts: int) -> bytes | None:
     return None
 
 
-def test_histories_match_the_model() -> None:
+@pytest.mark.parametrize("has_hot_keys", [False, True])
+def test_histories_match_the_model(has_hot_keys: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if has_hot_keys:
+        monkeypatch.setattr(write_records, "MOST_VERSIONS", 3)
+        monkeypatch.setattr(write_records, "_MOST_LONG_VALUES", 1)
+        monkeypatch.setattr(write_records, "_MOST_RECORDS", 5)
+        monkeypatch.setattr(sorting, "RUN_BYTES", 150)
     for seed in range(300):
         rng = random.Random(seed)
         stored, size = draw(rng), rng.choice([1, 2, 3, 7, 100])
@@ -81,7 +90,8 @@ def test_histories_match_the_model() -> None:
             ]
             if versions:
                 expected.append(KeyHistory(key, value_at(records, start_ts), versions))
-        assert list(key_histories(records_of(stored, size), start_ts, end_ts)) == expected, seed
+        found = key_histories(records_of(stored, size), start_ts, end_ts)
+        assert [replace(each, versions=list(each.versions)) for each in found] == expected, seed
         pairs = [(key, value_at(records, end_ts)) for key, records in stored.items()]
         assert list(visible_pairs(records_of(stored, size), end_ts)) == [
             each for each in pairs if each[1] is not None
