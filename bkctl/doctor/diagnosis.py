@@ -8,6 +8,9 @@
 A step that the store checks rule out is skipped. Every trial accepts gaps, and that option is
 dropped afterwards if there were none. `--allow-minority` changes which Raft entries are applied, so
 a trial has it only if it is needed.
+
+A store that the user may not read is left out. It may be intact, so a backup without it is
+recommended only if that backup is complete.
 """
 
 from __future__ import annotations
@@ -54,6 +57,18 @@ class Diagnosis(Struct, frozen=True):
     notes: tuple[str, ...] = ()
 
     @property
+    def is_only_denied(self) -> bool:
+        """Whether the user may not read some stores, and none of the others is damaged."""
+        return any(store.is_denied for store in self.stores) and all(
+            store.is_denied or store.state == "ok" for store in self.stores
+        )
+
+    @property
+    def awaits_access(self) -> bool:
+        """Whether no backup is recommended until the user may read all stores."""
+        return self.rescue is None and any(store.is_denied for store in self.stores)
+
+    @property
     def is_well(self) -> bool:
         """Whether no store is damaged, and together they have all of the cluster's data."""
         return (
@@ -67,6 +82,21 @@ class Diagnosis(Struct, frozen=True):
 def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -> Diagnosis:
     """Select the best backup of the checked `stores`; `try_out` runs a trial backup."""
     checked = tuple(stores)
+    denied = [store for store in checked if store.is_denied]
+    if not denied:
+        return _diagnose(checked, try_out)
+    if others := tuple(store for store in checked if not store.is_denied):
+        found = _diagnose(others, try_out)
+        if found.rescue is not None and found.trial.is_complete:
+            notes = (
+                f"the command leaves out {store.options.path}, because this user may not read it"
+                for store in denied
+            )
+            return replace(found, stores=checked, notes=(*notes, *found.notes))
+    return Diagnosis(checked, None, Trial(), denied[0].error)
+
+
+def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial]) -> Diagnosis:
     readable = tuple(store for store in checked if not store.error)
     if reason := _obstacle(checked, readable):
         return Diagnosis(checked, None, Trial(), reason)

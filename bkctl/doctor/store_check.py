@@ -12,7 +12,14 @@ from bkctl.backup.plan.assess import open_salvaged
 from bkctl.backup.plan.assignment import assign
 from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.codec.tso import parse_timestamp
-from bkctl.errors import BkctlError, CancelledError, CorruptionError
+from bkctl.errors import (
+    AccessError,
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    ShortageError,
+    WorkerDiedError,
+)
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use
@@ -29,6 +36,7 @@ class StoreCheck(Struct, frozen=True):
     - `options`: where the store is, as the user specified it.
     - `written_at`: the last write to its files in Unix seconds, or 0 if unknown.
     - `error`: why the store cannot be opened, or "" if it can.
+    - `is_denied`: whether that is for lack of permission, so that the store may be intact.
     - `needs_rebuild`: whether it opens only with `--recovery rebuild`.
     - `has_lost_records`: whether write or lock records are lost, so that `--recovery rebuild` may
       save more rows.
@@ -44,6 +52,7 @@ class StoreCheck(Struct, frozen=True):
     written_at: float
     is_running: bool
     error: str = ""
+    is_denied: bool = False
     ident: StoreIdent | None = None
     needs_rebuild: bool = False
     has_lost_records: bool = False
@@ -67,7 +76,8 @@ class StoreCheck(Struct, frozen=True):
 def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> StoreCheck:
     """Check every file of a store; a store that cannot be opened is a finding, not an error.
 
-    The store is opened a second time only to learn whether rebuilding its MANIFEST helps.
+    The store is opened a second time only to learn whether rebuilding its MANIFEST helps. Raise
+    ShortageError or WorkerDiedError if this host cannot finish the check.
     """
     seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
     error = ""
@@ -75,8 +85,10 @@ def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> Sto
         try:
             with open_salvaged([replace(options, rebuilds=rebuilds)], is_cancelled) as stores:
                 return _inspect(replace(seen, needs_rebuild=rebuilds), stores, is_cancelled)
-        except CancelledError:
+        except (CancelledError, ShortageError, WorkerDiedError):
             raise
+        except AccessError as e:
+            return replace(seen, error=str(e), is_denied=True)
         except BkctlError as e:
             error = str(e)
     return replace(seen, error=error)

@@ -15,9 +15,11 @@ from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.plan.build_plan import may_have_schemas_in
 from bkctl.backup.plan.tidb_safe_point import latest_pairs
+from bkctl.backup.worker.messages import RangeFailed, RangesEnded
 from bkctl.cluster.stores import Stores
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.errors import AccessError, BkctlError, CancelledError, ShortageError, WorkerDiedError
 from bkctl.process.events import Listener
+from bkctl.process.pool import Emitted, JobLost, PoolEvent
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.sst.write.writer import Compression
@@ -25,6 +27,8 @@ from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
+
+_NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError)
 
 
 class Trial(Struct):
@@ -91,7 +95,11 @@ class Trial(Struct):
 def run_trial(
     request: BackupRequest, listener: Listener, is_cancelled: Callable[[], bool]
 ) -> Trial:
-    """Run `request` without storing anything; raise only CancelledError."""
+    """Run `request` without storing anything, and return the outcome, even if it is a failure.
+
+    Raise only the errors that say nothing about the stores: CancelledError, ShortageError,
+    AccessError and WorkerDiedError.
+    """
     trial = Trial()
     request = replace(request, storage=StorageSpec("noop"), compression=Compression("lz4"))
     try:
@@ -99,13 +107,15 @@ def run_trial(
             executor = _ObservingExecutor(pool, request.jobs)
             executor.trial = trial
             report = trial.report = take_backup(request, listener, is_cancelled, executor)
-    except CancelledError:
+    except _NOT_FINDINGS:
         raise
     except BkctlError as e:
         trial.error = str(e)
         return trial
     if report.status == "cancelled":
         raise CancelledError(0)
+    if report.errors and executor.failure is not None:
+        raise executor.failure
     trial.minority = tuple(sorted({*trial.minority, *report.minority}))
     if report.errors:
         trial.error = report.errors[0].message
@@ -113,9 +123,19 @@ def run_trial(
 
 
 class _ObservingExecutor(LocalExecutor):
-    """Notes the Regions and table names of the stores that a backup opens anyway."""
+    """Notes the Regions and table names of the stores that a backup opens anyway.
+
+    `failure` is the first failure of a worker that this host caused.
+    """
 
     trial: Trial
+    failure: BkctlError | None = None
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        events = super().wait(timeout)
+        for event in events:
+            self.failure = self.failure or _host_failure(event)
+        return events
 
     def open_stores(
         self,
@@ -141,13 +161,23 @@ class _ObservingExecutor(LocalExecutor):
         return stores
 
 
+def _host_failure(event: PoolEvent) -> BkctlError | None:
+    if isinstance(event, JobLost) and not event.is_crash:
+        return WorkerDiedError(f"a worker process of the trial backup died: {event.reason}")
+    if isinstance(event, Emitted):
+        for each in event.event.ends if isinstance(event.event, RangesEnded) else (event.event,):
+            if isinstance(each, RangeFailed) and each.is_shortage:
+                return ShortageError(each.message)
+    return None
+
+
 def _table_names(stores: Stores) -> TableNames | None:
     if not may_have_schemas_in(stores):
         return None
     try:
         schemas = SchemaReader(partial(latest_pairs, stores.sources))
         names = TableNames.of(schemas.all_tables(keep_unreadable=True))
-    except CancelledError:
+    except _NOT_FINDINGS:
         raise
     except BkctlError:
         return None  # The backup reports the corruption, and tables are then shown by ID.

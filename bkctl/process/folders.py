@@ -28,7 +28,13 @@ from pathlib import Path
 from bkctl.errors import BkctlError, ShortageError, StorageError, TempSpaceError, UsageError
 from bkctl.process.files.trees import OPEN_FOLDER, empty_folder, opened_folder, remove_tree
 from bkctl.process.host_errors import read_failure
-from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, SPACE_ERRNOS, os_error_reason
+from bkctl.process.shortage import (
+    DENIED_ERRNOS,
+    SHORTAGE_ERRNOS,
+    SPACE_ERRNOS,
+    os_error_reason,
+    write_error_advice,
+)
 from bkctl.process.temp_space import OWNER, ran_out_of_space, work_dir_of
 
 # Do not follow a symbolic link, and do not block on a named pipe.
@@ -65,6 +71,19 @@ def temp_file_failure(place: Path, error: OSError) -> BkctlError:
         return ShortageError(message)
     return (StorageError if error.errno == errno.EIO else TempSpaceError)(
         f"{message}. Set --work-dir or TMPDIR to a writable directory with free space"
+    )
+
+
+def write_failure(path: Path, what: str, error: OSError) -> BkctlError:
+    """Return the error for a file that cannot be written, and that may be a temporary file.
+
+    `what` says what failed, such as "cannot write the SST file".
+    """
+    if error.errno in SPACE_ERRNOS and work_dir_of(path) is not None:
+        return ran_out_of_space(path, error)
+    is_shortage = error.errno in SHORTAGE_ERRNOS - SPACE_ERRNOS
+    return (ShortageError if is_shortage else StorageError)(
+        f"{error.filename or path}: {what} ({os_error_reason(error)}){write_error_advice(error)}"
     )
 
 

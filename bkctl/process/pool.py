@@ -29,6 +29,7 @@ from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
 from bkctl.process import processes
+from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
 from bkctl.process.shortage import cores
 from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
@@ -83,12 +84,14 @@ class JobLost(Struct, frozen=True):
     - `job`: the task, as it was submitted to the pool.
     - `reason`: a message that says how the worker died.
     - `again`: how much of the task may be retried.
+    - `is_crash`: whether native code crashed, which suggests that it read a corrupt file.
     """
 
     worker: int
     job: Any
     reason: str
     again: Again = Again.UNBEGUN
+    is_crash: bool = False
 
 
 PoolEvent = Emitted | JobDone | JobLost
@@ -342,7 +345,10 @@ class WorkerPool:
             if worker.job is not None:
                 self._queue.appendleft(worker.job)
         else:
-            events += [JobLost(worker.number, job, worker.death) for job in worker.jobs]
+            is_crash = describe_exit(worker.process.exitcode).is_crash
+            events += [
+                JobLost(worker.number, job, worker.death, is_crash=is_crash) for job in worker.jobs
+            ]
 
 
 @contextlib.contextmanager

@@ -63,6 +63,10 @@ class NotFoundError(StorageError):
     """The named object does not exist. Retrying does not help."""
 
 
+class UnavailableError(StorageError):
+    """The storage denied a request, or could not be reached. The object may be intact."""
+
+
 class TransientError(StorageError):
     """A temporary storage failure, after which the request is worth retrying.
 

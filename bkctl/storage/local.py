@@ -22,12 +22,14 @@ from pathlib import Path
 from bkctl.errors import StorageError
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.trees import remove_tree
+from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.storage.base import (
     STAGING_FOLDER,
     NotFoundError,
     ObjectInfo,
     RandomReader,
     Storage,
+    UnavailableError,
     already_exists,
     changed,
     check_name,
@@ -439,4 +441,6 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     code = error.errno or 0
     check = _CHECKS.get(code, "check the path and the file system")
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
+    if code in SHORTAGE_ERRNOS | DENIED_ERRNOS:
+        return UnavailableError(str(storage_error))
     return NotFoundError(str(storage_error)) if code == errno.ENOENT else storage_error

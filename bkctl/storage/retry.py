@@ -25,6 +25,7 @@ from bkctl.storage.base import (
     ObjectInfo,
     Storage,
     TransientError,
+    UnavailableError,
     map_concurrently,
 )
 from bkctl.storage.wrapping import WrappedStorage
@@ -243,7 +244,7 @@ class _Tries:
         # The next try is expected to take as long as this one did: it must end in time too.
         if now - self._since + delay + took > deadline:
             tries = "1 try" if self._tries == 1 else f"{self._tries} tries"
-            raise StorageError(
+            raise (StorageError if error.is_answer else UnavailableError)(
                 f"{error} (gave up after {tries}, {now - self._since:.0f} s without success)"
             ) from error
         storage.on_retry(self._operation, error)

@@ -26,13 +26,13 @@ from bkctl.backup.worker.messages import (
 )
 from bkctl.backup.worker.txn_range import Advance, BaseChain, Ranges
 from bkctl.backup.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.errors import BkctlError, CancelledError, ShortageError
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.process import heartbeat
 from bkctl.process.events import PhaseSeconds
-from bkctl.process.shortage import describe_failure
+from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -310,9 +310,9 @@ class JobRun:
         except BkctlError as e:
             if isinstance(e, CancelledError):
                 raise
-            self._emit(RangeFailed(number, e.kind, str(e), e.raw_key))
+            self._emit(_failure(number, e))
         except (OSError, MemoryError) as e:
-            self._emit(RangeFailed(number, "other", describe_failure(e)))
+            self._emit(_failure(number, e))
         else:
             scanned = time.monotonic()
             seconds = opened - started_at, scanned - opened
@@ -379,11 +379,20 @@ class JobRun:
         return advance
 
 
+def _failure(
+    number: int, error: BkctlError | OSError | MemoryError, system_kind: str = "other"
+) -> RangeFailed:
+    """Return the event for a failed range; `system_kind` is the kind of a built-in exception."""
+    if isinstance(error, BkctlError):
+        is_shortage = isinstance(error, ShortageError)
+        return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage)
+    is_shortage = shortage_from_error(error) is not None
+    return RangeFailed(number, system_kind, describe_failure(error), None, is_shortage)
+
+
 def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
-    if isinstance(outcome, BkctlError):
-        return RangeFailed(one.number, outcome.kind, str(outcome))
-    if isinstance(outcome, (OSError, MemoryError)):
-        return RangeFailed(one.number, "storage", describe_failure(outcome))
+    if isinstance(outcome, (BkctlError, OSError, MemoryError)):
+        return _failure(one.number, outcome, "storage")
     seconds = PhaseSeconds(one.snapshot_seconds, one.scan_seconds, outcome.seconds)
     return RangeDone(
         one.number,

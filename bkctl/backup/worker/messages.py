@@ -250,13 +250,15 @@ class RangeDone(Struct, frozen=True):
 class RangeFailed(Struct, frozen=True):
     """A worker's report that a key range could not be backed up, with the error's kind and message.
 
-    `raw_key` is the user key that caused the failure, if it is known.
+    `raw_key` is the user key that caused the failure, if it is known. `is_shortage` says that the
+    worker ran out of a resource.
     """
 
     number: int
     kind: str
     message: str
     raw_key: bytes | None = None
+    is_shortage: bool = False
 
 
 class RangesEnded(Struct, frozen=True):

@@ -31,7 +31,7 @@ from bkctl.commands.options.store import Dbs, More, SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.errors import CancelledError, UsageError
+from bkctl.errors import AccessError, CancelledError, UsageError
 from bkctl.process.events import Routine
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
@@ -56,7 +56,8 @@ Example:
   bkctl doctor --db /var/lib/tikv --storage s3://backups/rescued --json
 
 \b
-Exit codes: 0 no damage was found; 1 failure; 2 invalid option; 5 a store is
+Exit codes: 0 no damage was found; 1 failure, such as too little memory or
+temporary space; 2 invalid option, or no permission to read a store; 5 a store is
 damaged or cannot be opened, or the stores lack data or a Raft quorum;
 129/130/143 interrupted.
 """
@@ -119,6 +120,8 @@ def doctor(
     else:
         naming.use(diagnosis.trial.names)
         print_diagnosis(Page.of_stdout(), diagnosis, commands)
+    if diagnosis.is_only_denied:
+        raise typer.Exit(AccessError.exit_code)
     if not diagnosis.is_well:
         raise typer.Exit(_FOUND_DAMAGE)
 

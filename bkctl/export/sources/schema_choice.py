@@ -11,9 +11,11 @@ from bkctl.errors import (
     BkctlError,
     CancelledError,
     KeyIsLockedError,
+    ShortageError,
     SourceError,
     StorageError,
     UsageError,
+    WorkerDiedError,
 )
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import BorrowedSchemas, Schemas
@@ -33,7 +35,7 @@ def choose_schemas(
         return _checked(request.borrowed, cluster_id, end_ts)
     try:
         return read_own()
-    except (CancelledError, StorageError):
+    except (CancelledError, StorageError, ShortageError, WorkerDiedError):
         raise
     except BkctlError as e:
         is_gap = isinstance(e, SourceError)

@@ -18,11 +18,11 @@ from typing import Any, TypeGuard
 
 from msgspec import Struct
 
-from bkctl.errors import CancelledError, StorageError, UsageError
+from bkctl.errors import CancelledError, UsageError
 from bkctl.maintain.check.file import Finding
 from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.process.files.access import FILE_MODE
-from bkctl.process.shortage import os_error_reason, write_error_advice
+from bkctl.process.folders import temp_file_failure
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
@@ -177,10 +177,7 @@ class BackupCopy:
         except NotFoundError:
             return "is missing"
         except OSError as e:
-            raise StorageError(
-                f"{e.filename or path}: the temporary copy of a backup file cannot be written "
-                f"({os_error_reason(e)}){write_error_advice(e)}, or specify a different --work-dir"
-            ) from None
+            raise temp_file_failure(path, e) from None
         if file.size and size != file.size:
             return (
                 f"the file has {size} bytes, backupmeta says {file.size}; it is truncated or "

@@ -31,7 +31,7 @@ from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE, lets_group_read
-from bkctl.process.shortage import os_error_reason, write_error_advice
+from bkctl.process.folders import write_failure
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -202,9 +202,8 @@ class FileFetcher:
         except CorruptionError as e:
             return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
         except OSError as e:
-            raise StorageError(
-                f"{e.filename or path}: the local copy of a backup file cannot be written "
-                f"({os_error_reason(e)}){write_error_advice(e)}"
+            raise write_failure(
+                path, "the local copy of a backup file cannot be written", e
             ) from None
 
     def _damaged(self, planned: PlannedFile, what: str) -> ReadyFile:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from urllib.parse import urlsplit
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
@@ -26,7 +27,7 @@ from bkctl.repository.backupmeta.names import (
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.latest import recovery_point_warnings, scope_warnings
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, damaged, summarize
-from bkctl.storage.base import ObjectInfo, Storage, read_many
+from bkctl.storage.base import ObjectInfo, Storage, UnavailableError, read_many
 
 _UNNAMED = "backup"
 # These limits keep a catalog and its formatted output within 100 MiB of memory.
@@ -174,7 +175,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
     repository has more than `MAX_FOLDERS` directories.
 
-    With `to_show`, a directory that cannot be read is also marked as corrupt instead of causing an
+    With `to_show`, a directory that cannot be read is listed with the reason instead of causing an
     error, unless none can be read. Such a catalog is only suitable for display.
     """
     folders = [BackupDir(storage, name) for name in backup_folders(storage)]
@@ -229,12 +230,14 @@ class _Summaries:
         )
 
     def summarize_or_report(self, folder: BackupDir) -> BackupSummary:
-        """Read the summary of a backup directory; if the storage fails, mark it as corrupt."""
+        """Read the summary of a backup directory; if the storage fails, report that in it."""
         try:
             return self.summarize_or_raise(folder)
         except StorageError as e:
             self.failures[folder.name] = e
-            return damaged(folder.name, str(e))
+            found = damaged(folder.name, str(e))
+            is_unavailable = isinstance(e, UnavailableError)
+            return replace(found, state=BackupState.UNREADABLE) if is_unavailable else found
 
 
 def open_backup(storage: Storage, name: str) -> BackupDir:

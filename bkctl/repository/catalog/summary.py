@@ -63,6 +63,8 @@ class BackupState(str, Enum):
     DAMAGED = "damaged"
     ENCRYPTED = "encrypted"
     """br encrypted its metadata, and the key is missing or wrong."""
+    UNREADABLE = "unreadable"
+    """The storage denies reading it, or cannot be reached. Only a listing for display has this."""
     LOG = "log"
     """br's log backup, which belongs to no chain."""
 

@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -26,7 +26,7 @@ from bkctl.sst.check.salvage import find_damage
 from bkctl.sst.check.unindexed import leading_records
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
-from bkctl.storage.base import NotFoundError
+from bkctl.storage.base import NotFoundError, RandomReader, UnavailableError
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -35,10 +35,36 @@ _CHUNK = 1 << 20
 Record = tuple[bytes, bytes]
 
 
+class _ReadRefusedError(BkctlError):
+    """The storage did not deliver a file. Unlike a StorageError, this is not taken for damage."""
+
+    kind = StorageError.kind
+
+
+class _StoredFile(RandomReader):
+    """A backup file whose bytes count as lost only if the storage fails on them."""
+
+    def __init__(self, reader: RandomReader) -> None:
+        self._reader = reader
+
+    @property
+    def size(self) -> int:
+        """The file's length in bytes."""
+        return self._reader.size
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        """Return `length` bytes at `offset`; raise _ReadRefusedError if they are unavailable."""
+        try:
+            return self._reader.read_at(offset, length)
+        except UnavailableError as e:
+            raise _ReadRefusedError(str(e)) from None
+
+
 def describe_damage(backup_dir: BackupDir, file: BackupFile, cipher: Cipher | None) -> str:
     """Read a backup file, and return what is wrong with it, or "" if it is intact.
 
-    Raise StorageError if the file exists but cannot be opened.
+    Raise StorageError if the file exists but cannot be opened, and BkctlError if the storage
+    denies reading it or cannot be reached.
     """
     try:
         stored = backup_dir.open_file(file.name)
@@ -49,11 +75,11 @@ def describe_damage(backup_dir: BackupDir, file: BackupFile, cipher: Cipher | No
             return f"the file has {stored.size} bytes, but backupmeta records {file.size}"
         try:
             if not file.sha256:
-                found = find_damage(plain_reader(stored, file, cipher), file.name, b"")
+                found = find_damage(plain_reader(_StoredFile(stored), file, cipher), file.name, b"")
                 return "the file has corrupt blocks" if found else ""
             digest = hashlib.sha256()
             for offset in range(0, stored.size, _CHUNK):
-                digest.update(stored.read_at(offset, _CHUNK))
+                digest.update(_StoredFile(stored).read_at(offset, _CHUNK))
         except (CorruptionError, StorageError) as e:
             return str(e).removeprefix(f"{file.name}: ")
     return "" if digest.digest() == file.sha256 else "the file's SHA-256 does not match backupmeta"
@@ -105,7 +131,7 @@ class SurvivingRecords:
             yield self._damage
             return
         with stored:
-            reader = plain_reader(stored, self._file, cipher)
+            reader = plain_reader(_StoredFile(stored), self._file, cipher)
             try:
                 damage = find_damage(reader, self._name, b"")
                 sst = SstReader(reader, self._name)

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.page_cache import drop_synced
-from bkctl.process.shortage import os_error_reason, write_error_advice
+from bkctl.process.folders import write_failure
 from bkctl.process.threads import Threads
 from bkctl.sst.write.table_builder import Piece, TableBuilder
 
@@ -217,8 +217,5 @@ class SstWriter:
             if self._grown is not None:
                 self._grown(len(content))
 
-    def _error(self, error: OSError) -> StorageError:
-        return StorageError(
-            f"{self.path}: cannot write the SST file: "
-            f"{os_error_reason(error)}{write_error_advice(error)}"
-        )
+    def _error(self, error: OSError) -> BkctlError:
+        return write_failure(Path(self.path), "cannot write the SST file", error)

@@ -14,7 +14,7 @@ from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
 
 from bkctl.errors import StorageError
-from bkctl.storage.base import TransientError, failure
+from bkctl.storage.base import TransientError, UnavailableError, failure
 
 _LONGEST_PAUSE = 120.0
 
@@ -72,7 +72,7 @@ def status_failure(
     error = failure(url, name, reason, check)
     if transient or status in TRANSIENT_STATUSES:
         return TransientError(str(error), is_answer=status > 0, pause=_seconds(retry_after))
-    return error
+    return UnavailableError(str(error)) if status in (401, 403) else error
 
 
 def _seconds(retry_after: str | None) -> float:

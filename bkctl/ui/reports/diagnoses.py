@@ -68,6 +68,8 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
     """Return the JSON document that `bkctl doctor --json` prints."""
     trial, backup, export = diagnosis.trial, commands.backup, commands.export
     status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
+    if diagnosis.is_only_denied or diagnosis.awaits_access:
+        status = "denied" if diagnosis.is_only_denied else "damaged"
     regions = None
     if trial.regions is not None:
         regions = {
@@ -146,6 +148,9 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> Non
             _print_ranges(page, _HEADINGS[kind], ranges, trial)
     for note in diagnosis.notes:
         page.line(f"Note: {note}.")
+    if diagnosis.awaits_access:
+        page.line(f"The check is incomplete, because a permission is missing: {diagnosis.reason}")
+        return
     if commands.backup is None:
         page.line(f"Nothing can be saved with these stores and options: {diagnosis.reason}")
         return

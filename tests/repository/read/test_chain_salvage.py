@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.errors import CancelledError
+from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -18,7 +18,8 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_salvage import salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.storage.local import LocalStorage
+from bkctl.storage.base import UnavailableError
+from bkctl.storage.local import LocalReader, LocalStorage
 from bkctl.tidb.tablecodec import table_prefix
 from tests.support.handmade_backups import MadeBackup, put, write_record
 
@@ -193,6 +194,22 @@ def test_a_temporary_read_error_loses_nothing(
     chain.add({1: 10, 2: 300})
     monkeypatch.setattr("bkctl.repository.read.file_repair.describe_damage", lambda *_: "timeout")
     assert chain.salvage() == (chain.rows, [])
+
+
+def test_a_file_that_the_storage_denies_is_not_lost(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_at = LocalReader.read_at
+
+    def deny(reader: LocalReader, offset: int, length: int) -> bytes:
+        if reader._name.endswith(".sst"):
+            raise UnavailableError("permission denied")
+        return read_at(reader, offset, length)
+
+    chain.add({1: 10, 2: 300})
+    monkeypatch.setattr(LocalReader, "read_at", deny)
+    with pytest.raises(BkctlError, match="permission denied"):
+        chain.salvage()
 
 
 def test_an_interrupt_stops_the_salvage(chain: Chain) -> None:
