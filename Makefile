@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough soak cluster-test check format lint types imports refscan bench bench-publish bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
 .DEFAULT_GOAL := check
 
 $(STAMP): pyproject.toml
@@ -68,11 +68,16 @@ bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --run
 # IMPORTED and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
 bench-publish: $(STAMP) $(BASELINE)  ## measure docs/benchmark.json, on a quiet machine
 	PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench \
-		--output docs/benchmark.json \
+		--output docs/benchmark.json --update \
 		--db "real tables, as imported=$(IMPORTED)" \
 		--db "real tables, compacted to LZ4=$(COMPACTED)" \
 		--store own,shop,versions --rows 3000000 \
 		--measure incremental,restore,verify,export,scan $(BENCH)
+
+# EARLIER is the executable of the release to compare with. The store needs 15 GiB.
+bench-production: $(STAMP)  ## measure the production-shaped store for docs/benchmark.json
+	PYTHONDONTWRITEBYTECODE= $(BIN)/bkctl bench --output docs/benchmark.json --update \
+		--store production --rows 20000000 --runs 1 --baseline "$(EARLIER)" $(BENCH)
 
 bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from docs/benchmark.json
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \

@@ -46,12 +46,21 @@ class CommandFailedError(BkctlError):
         super().__init__(f"{name} ended with {how}: {self.reason}")
 
 
-def run_bkctl(arguments: Sequence[object], folder: Path) -> Measured:
-    """Measure a bkctl command, which runs with `--json` and without the user's configuration."""
+def run_bkctl(
+    arguments: Sequence[object],
+    folder: Path,
+    program: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> Measured:
+    """Measure a bkctl command, which runs with `--json` and without the user's configuration.
+
+    `program` is another bkctl executable to run instead of this one.
+    """
     config = folder / "empty.toml"
     config.touch()
-    command = [sys.executable, "-m", "bkctl", *arguments, "--json", "--config", config]
-    return run_measured(f"bkctl {arguments[0]}", command, folder)
+    start = [sys.executable, "-m", "bkctl"] if program is None else [program]
+    command = [*start, *arguments, "--json", "--config", config]
+    return run_measured(f"bkctl {arguments[0]}", command, folder, variables)
 
 
 def run_measured(

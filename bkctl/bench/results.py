@@ -8,7 +8,11 @@
                   "cpu": {…},
                   "ratios": {"refscan": {"seconds": {"median", "min", "max"}, "wall": {…}}}}],
      "commands": [{"command", "store", "jobs", "kvs", "peak", "peaks", "wall": {…}, "cpu": {…},
-                   "relative_cpu"}]}
+                   "relative_cpu"}],
+     "production": {"bkctl", "started_at", "machine": {…}, "from_disk", "baseline", "jobs",
+                    "shape": {"manifest", "files", "wal", "raft_log", "regions", "tables"},
+                    "unflushed", "steps": [{"step", "tool": "bkctl|baseline", "temporary", "peak",
+                                            "peaks", "wall": {…}, "cpu": {…}, "relative_cpu"}]}}
 
 `seconds` is the duration that the tool itself reports, or null. `wall` is the elapsed time of the
 whole program, `cpu` the CPU time of all its processes, and `peak` the memory of the largest
@@ -18,6 +22,9 @@ compares the medians, and `min` and `max` compare the two runs of each round.
 `results` are backups, and `commands` are bkctl's other commands. `relative_cpu` is a command's CPU
 time per key-value pair, divided by that of a full backup. `kvs_per_second` and `bytes_per_second`
 are based on `seconds`, and so exclude start-up; the tables and the chart are based on `wall`.
+
+`production` is null unless the production-shaped store was measured. It may come from another run
+than the rest (--update). There, `relative_cpu` is a step's CPU time divided by the baseline's.
 """
 
 from __future__ import annotations
@@ -30,13 +37,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
+from bkctl.bench.production.shape import Shape
 from bkctl.codec.json_struct import convert
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.bench.measure import Measured
 
-BKCTL = "bkctl"
+BKCTL, BASELINE = "bkctl", "baseline"
+OPENING = "opening"
 FULL, INCREMENTAL, READ_ALL = "full", "incremental", "incremental_read_all"
 BACKUPS = (FULL, INCREMENTAL, READ_ALL)
 COPIES, RESTORE, VERIFY, EXPORT, SCAN = "copies", "restore", "verify", "export", "scan"
@@ -155,6 +164,47 @@ class BenchmarkStore(Struct, frozen=True):
     size: int
 
 
+class StepResult(Series, frozen=True):
+    """The measurements of a command on the production-shaped store.
+
+    `temporary` is the peak size of its temporary files in any run, in bytes.
+    """
+
+    step: str
+    tool: str
+    temporary: int
+
+
+class ProductionFindings(Struct, frozen=True):
+    """The results on the production-shaped store, with the circumstances of their run.
+
+    `baseline` is the version of the other bkctl that was measured, if any. `unflushed` is the size
+    of the WAL's writes that are not in SST files.
+    """
+
+    bkctl: str
+    started_at: str
+    machine: dict[str, str | int]
+    from_disk: bool
+    baseline: str | None
+    jobs: int
+    shape: Shape
+    unflushed: int
+    steps: tuple[StepResult, ...] = ()
+
+    def relative_cpu(self, result: StepResult) -> float | None:
+        """Return bkctl's CPU time for a step divided by the baseline's, if both ran it."""
+        for other in self.steps:
+            if (other.step, other.tool, result.tool) == (result.step, BASELINE, BKCTL):
+                return round(result.cpu.median / other.cpu.median, 4)
+        return None
+
+    def to_json_dict(self) -> dict[str, object]:
+        """Return the results in the form that the module docstring describes."""
+        steps = [_series_json(s) | {"relative_cpu": self.relative_cpu(s)} for s in self.steps]
+        return asdict(self) | {"shape": asdict(self.shape), "steps": steps}
+
+
 class Findings(Struct, frozen=True):
     """The complete results of a benchmark.
 
@@ -172,6 +222,15 @@ class Findings(Struct, frozen=True):
     results: tuple[Result, ...]
     commands: tuple[CommandResult, ...] = ()
     from_disk: bool = False
+    production: ProductionFindings | None = None
+
+    def over(self, earlier: Findings) -> Findings:
+        """Return these results, completed with the part of `earlier` that was not measured again.
+
+        The production-shaped store is one part, and all other stores together are the other.
+        """
+        others = self if self.stores else earlier
+        return replace(others, production=self.production or earlier.production)
 
     def of(self, store: BenchmarkStore) -> list[Result]:
         """Return the results that were measured on `store`."""
@@ -234,6 +293,7 @@ class Findings(Struct, frozen=True):
             "stores": [asdict(store) for store in self.stores],
             "results": [self._result_json(each) for each in self.results],
             "commands": [self._command_json(each) for each in self.commands],
+            "production": self.production and self.production.to_json_dict(),
         }
 
     def _command_json(self, result: CommandResult) -> dict[str, object]:
@@ -312,17 +372,39 @@ class _WrittenCommand(_WrittenSeries, frozen=True):
         return CommandResult(self.command, self.store, self.jobs, self.kvs, runs=self.runs())
 
 
+class _WrittenStep(_WrittenSeries, frozen=True):
+    step: str
+    tool: str
+    temporary: int
+
+    def result(self) -> StepResult:
+        """Convert this result from its JSON form; raise ValueError if it is invalid."""
+        return StepResult(self.step, self.tool, self.temporary, runs=self.runs())
+
+
+class _WrittenProduction(Struct, frozen=True):
+    steps: Annotated[tuple[_WrittenStep, ...], Meta(min_length=1)]
+
+
 class _Written(Struct, frozen=True):
     results: tuple[_WrittenResult, ...]
     commands: tuple[_WrittenCommand, ...] = ()
+    production: _WrittenProduction | None = None
 
 
 def parse_findings(document: Any) -> Findings:
     """Parse benchmark results from their JSON form. Raise UsageError if the document is invalid."""
     try:
         written = convert(document, _Written)
+        production = None
+        if written.production is not None:
+            production = replace(
+                convert(document["production"] | {"steps": ()}, ProductionFindings),
+                steps=tuple(each.result() for each in written.production.steps),
+            )
         return replace(
-            convert(document | {"results": (), "commands": ()}, Findings),
+            convert(document | {"results": (), "commands": (), "production": None}, Findings),
+            production=production,
             results=tuple(each.result() for each in written.results),
             commands=tuple(each.result() for each in written.commands),
         )

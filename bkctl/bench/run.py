@@ -13,9 +13,9 @@ import platform
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -29,18 +29,24 @@ from bkctl.bench.comparison import (
     contestants,
     find_peers,
 )
-from bkctl.bench.eviction import evict
+from bkctl.bench.eviction import evict, load
 from bkctl.bench.measure import CommandFailedError, run_bkctl, run_measured
 from bkctl.bench.other_commands import Command, commands
+from bkctl.bench.production.generate import make_production_store
+from bkctl.bench.production.shape import Description, Shape
+from bkctl.bench.production.steps import production_steps
 from bkctl.bench.results import (
     BKCTL,
     FULL,
     INCREMENTAL,
     OTHER_COMMANDS,
+    BenchmarkRun,
     BenchmarkStore,
     CommandResult,
     Findings,
+    ProductionFindings,
     Result,
+    StepResult,
 )
 from bkctl.bench.scores import Scores
 from bkctl.bench.stores import (
@@ -58,6 +64,9 @@ from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 _FOLDER = "bkctl-bench-"
 # Its subdirectories: that of the current run, and the backup that the other commands read.
 _RUN, _BACKUP = "run", "backup"
+_PRODUCTION = "production-shaped store"
+
+_Step = TypeVar("_Step")
 
 
 class Watcher(Protocol):
@@ -89,6 +98,17 @@ class OwnStore(Struct, frozen=True):
     end_ts: int
 
 
+class Production(Struct, frozen=True):
+    """A request to measure the production-shaped store.
+
+    `kept` is the path and description of one that was generated earlier, or None to generate one.
+    `baseline` is another bkctl executable to compare with.
+    """
+
+    kept: tuple[Path, Description] | None = None
+    baseline: Path | None = None
+
+
 class BenchRequest(Struct, frozen=True):
     """The options of a benchmark. The existing stores in `own` come before the generated ones.
 
@@ -106,6 +126,7 @@ class BenchRequest(Struct, frozen=True):
     work_dir: Path | None = None
     keep: bool = False
     from_disk: bool = False
+    production: Production | None = None
 
 
 def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
@@ -119,6 +140,9 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
     started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     with _folder(request, watcher) as folder:
         bench = _Bench(request, watcher, folder)
+        production = None
+        if request.production is not None:
+            production = bench.measure_production(request.production, started_at)
         bench.measure_own()
         for kind in request.kinds:
             bench.measure_generated(kind)
@@ -133,6 +157,7 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
             results=tuple(bench.results),
             commands=tuple(bench.commands),
             from_disk=request.from_disk,
+            production=production,
         )
 
 
@@ -141,7 +166,7 @@ class _Bench:
 
     def __init__(self, request: BenchRequest, watcher: Watcher, folder: Path) -> None:
         self._request, self._watcher, self._folder = request, watcher, folder
-        peers = find_peers(request.measurements)
+        peers = find_peers(request.measurements) if request.kinds or request.own else {}
         self._peers = {name: path for name, path in peers.items() if path}
         self.notes = [f"{name} is not on this machine" for name in peers if name not in self._peers]
         self.stores: list[BenchmarkStore] = []
@@ -163,6 +188,59 @@ class _Bench:
         if not self._request.keep:
             shutil.rmtree(path)
 
+    def measure_production(self, production: Production, started_at: str) -> ProductionFindings:
+        """Benchmark the production-shaped store, after generating it if necessary."""
+        request, baseline, jobs = self._request, production.baseline, max(self._request.jobs)
+        version = None if baseline is None else self._baseline_version(baseline)
+        path, facts = production.kept or self._generate_production()
+        commands = production_steps(path.absolute(), facts, jobs, baseline)
+        runs: list[list[tuple[BenchmarkRun, int]]] = [[] for _ in commands]
+        for step in self._rounds(_PRODUCTION, commands):
+            (evict if request.from_disk else load)(path)
+            with self._run_folder() as folder:
+                runs[commands.index(step)].append(step.run(folder))
+        if production.kept is None and not request.keep:
+            shutil.rmtree(path)
+        results = []
+        for step, outcomes in zip(commands, runs, strict=True):
+            measured, temporary = zip(*outcomes, strict=True)
+            results.append(StepResult(step.name, step.tool, max(temporary), runs=measured))
+        return ProductionFindings(
+            bkctl=__version__,
+            started_at=started_at,
+            machine=_machine(),
+            from_disk=request.from_disk,
+            baseline=version,
+            jobs=jobs,
+            shape=facts.shape,
+            unflushed=facts.unflushed,
+            steps=tuple(results),
+        )
+
+    def _generate_production(self) -> tuple[Path, Description]:
+        self._watcher.start_store(_PRODUCTION, 1)
+        self._watcher.step("making its files")
+        path = self._folder / "production"
+        return path, make_production_store(Shape.of(self._request.rows), END_TS, path)
+
+    def _baseline_version(self, program: Path) -> str:
+        version = self._first_line(BKCTL, program)
+        if not version.startswith(f"{BKCTL} "):
+            raise UsageError(
+                f"--baseline {program} does not print a version of bkctl; specify the executable "
+                "of another bkctl"
+            )
+        return version
+
+    def _rounds(self, store: str, steps: Sequence[_Step]) -> Iterator[_Step]:
+        """Yield the steps of all rounds, and report the progress."""
+        runs = self._request.runs
+        self._watcher.start_store(store, len(steps) * runs)
+        for number in range(runs):
+            for step in steps if number % 2 == 0 else steps[::-1]:
+                self._watcher.step(f"{step}, {number + 1} of {runs}")
+                yield step
+
     def measure_own(self) -> None:
         """Benchmark the existing stores, after checking that all of them can be read."""
         stores = self._request.own
@@ -183,8 +261,12 @@ class _Bench:
     def _version(self, name: str) -> str:
         if name == REFSCAN:
             return ""  # refscan would treat "--version" as a directory name.
+        return self._first_line(name, self._peers[name])
+
+    def _first_line(self, name: str, program: Path) -> str:
+        """Return the first line that a program prints for --version, or "" if that fails."""
         with contextlib.suppress(CommandFailedError):
-            command = [self._peers[name], "--version"]
+            command = [program, "--version"]
             lines = run_measured(name, command, self._folder).stdout.strip().splitlines()
             return lines[0] if lines else ""
         return ""
@@ -195,15 +277,12 @@ class _Bench:
         self._watcher.start_store(name, 1)
         self._watcher.step("once to warm up")
         steps: list[Contestant | Command] = [*tools, *self._warm_up(subject)]
-        self._watcher.start_store(name, len(steps) * request.runs)
         scores = Scores(subject)
-        for number in range(request.runs):
-            for step in steps if number % 2 == 0 else steps[::-1]:
-                self._watcher.step(f"{step}, {number + 1} of {request.runs}")
-                if isinstance(step, Command):
-                    self._run_command(step, subject, scores)
-                else:
-                    self._run_backup(step, subject, scores)
+        for step in self._rounds(name, steps):
+            if isinstance(step, Command):
+                self._run_command(step, subject, scores)
+            else:
+                self._run_backup(step, subject, scores)
         shutil.rmtree(self._folder / _BACKUP, ignore_errors=True)
         sizes = [file.stat().st_size for file in subject.files.glob("*.sst")]
         self.stores.append(BenchmarkStore(name, rows, len(sizes), sum(sizes)))
@@ -342,7 +421,7 @@ def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
         yield path
     finally:
         with interrupts.handled_by(lambda signum, frame: None):
-            if request.keep and request.kinds:
+            if request.keep and (request.kinds or (path / "production").exists()):
                 for name in (_RUN, _BACKUP):
                     shutil.rmtree(path / name, ignore_errors=True)
                 watcher.show_notice(f"the stores are kept in {path}; their --end-ts is {END_TS}")

@@ -11,6 +11,7 @@ from bkctl.bench.results import (
     READ_ALL,
     BenchmarkStore,
     Findings,
+    ProductionFindings,
     Ratio,
     Result,
     Series,
@@ -43,6 +44,11 @@ def print_findings(page: Page, findings: Findings) -> None:
         if rows := _command_rows(findings, store):
             page.line("")
             _print_table(page, rows)
+    if production := findings.production:
+        page.line("")
+        page.line(page.bold(_production_title(production)))
+        page.line(_about_production(production))
+        _print_table(page, _step_rows(production))
     if findings.notes:
         page.line("")
     for note in findings.notes:
@@ -59,6 +65,9 @@ def markdown(findings: Findings) -> str:
         lines += ["", "**Backup**", "", *_markdown_table(rows)]
     if findings.notes:
         lines += ["", *(f"- {note}" for note in findings.notes)]
+    if production := findings.production:
+        lines += ["", f"**Opening** a {_production_title(production)}"]
+        lines += ["", _about_production(production), "", *_markdown_table(_step_rows(production))]
     return "\n".join(lines) + "\n"
 
 
@@ -83,18 +92,65 @@ def put_into(text: str, findings: Findings) -> str:
 
 
 def _about(findings: Findings) -> list[str]:
+    if not findings.stores:
+        return []
+    peers = [f"{name} ({version})" if version else name for name, version in findings.peers.items()]
+    return [
+        _circumstances(findings),
+        f"Baselines: {', '.join(peers) or 'none'}. {_method(findings.runs, findings.from_disk)}",
+    ]
+
+
+def _circumstances(findings: Findings | ProductionFindings) -> str:
     machine = findings.machine
     memory = machine.get("memory")
     size = f", {format_size(memory)}" if isinstance(memory, int) else ""
-    peers = [f"{name} ({version})" if version else name for name, version in findings.peers.items()]
-    return [
+    return (
         f"bkctl {findings.bkctl}, {findings.started_at}; {machine.get('processor')}, "
         f"{machine.get('cores')} cores{size}, {machine.get('system')}, "
-        f"Python {machine.get('python')}.",
-        f"Baselines: {', '.join(peers) or 'none'}. "
-        f"Medians of {format_count(findings.runs, 'run')}, "
-        f"with a {'cold' if findings.from_disk else 'warm'} page cache.",
-    ]
+        f"Python {machine.get('python')}."
+    )
+
+
+def _method(runs: int, from_disk: bool) -> str:
+    cache = "cold" if from_disk else "warm"
+    return f"Medians of {format_count(runs, 'run')}, with a {cache} page cache."
+
+
+def _production_title(production: ProductionFindings) -> str:
+    shape = production.shape
+    return (
+        f"production-shaped store: {format_size(shape.manifest)} of MANIFEST, "
+        f"{format_count(shape.files, 'SST file')}, {format_size(shape.wal)} of WAL, "
+        f"{format_size(shape.raft_log)} of Raft log, {format_count(shape.regions, 'Region')}, "
+        f"{format_count(shape.tables, 'table')}"
+    )
+
+
+def _about_production(production: ProductionFindings) -> str:
+    method = _method(len(production.steps[0].runs), production.from_disk)
+    return f"{_circumstances(production)} {method}"
+
+
+def _step_rows(production: ProductionFindings) -> list[_Row]:
+    """Return a row for each command on the production-shaped store."""
+    rows = []
+    for result in production.steps:
+        relative = production.relative_cpu(result)
+        rows.append(
+            {
+                "command": result.step,
+                "tool": BKCTL if result.tool == BKCTL else f"baseline: {production.baseline}",
+                "jobs": str(production.jobs),
+                "CPU s": f"{result.cpu.median:.1f}",
+                "wall s": f"{result.wall.median:.1f}",
+                "MiB": f"{result.peak / _MIB:.0f}",
+                "temporary MiB": f"{result.temporary / _MIB:.0f}",
+                "unflushed MiB": f"{production.unflushed / _MIB:.0f}",
+                "CPU / baseline": "" if relative is None else f"{relative:.2f}",
+            }
+        )
+    return rows
 
 
 def _title(store: BenchmarkStore) -> str:

@@ -89,7 +89,7 @@ def test_results_survive_a_json_round_trip() -> None:
 
 def test_a_file_of_an_earlier_release_is_read() -> None:
     document = json.loads(FINDINGS.to_json_text())
-    del document["commands"], document["from_disk"]
+    del document["commands"], document["from_disk"], document["production"]
     assert parse_findings(document).results == FINDINGS.results
 
 

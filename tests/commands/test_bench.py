@@ -12,11 +12,14 @@ from xml.etree import ElementTree
 import pytest
 
 from bkctl.bench.measure import CommandFailedError, Measured, run_measured
+from bkctl.bench.production.generate import make_production_store
+from bkctl.bench.production.shape import Shape
 from bkctl.bench.results import parse_findings
-from bkctl.bench.stores import KINDS
-from bkctl.bench.table import BEGIN, END
+from bkctl.bench.stores import END_TS, KINDS
+from bkctl.bench.table import BEGIN, END, markdown
 from examples.make_store import make_store as make_sample
 from tests.bench.peers import StubBkctl, write_directory_peers, write_refscan, write_script
+from tests.bench.test_results import FINDINGS
 from tests.conftest import SampleStore
 from tests.support.console import Outcome, bkctl
 from tests.support.oracles import bench_tool
@@ -328,6 +331,10 @@ def test_a_damaged_store_is_an_error(
         (["--codec", "gzip"], "--codec gzip: unknown value; choose from zstd"),
         (["--jobs", "1,x"], "--jobs 1,x is invalid; specify a comma-separated list"),
         (["--jobs", "0"], "--jobs 0 is invalid; specify a comma-separated list"),
+        (["--baseline", "x"], "--baseline applies only to a production store"),
+        (["--store", "production", "--baseline", "/x"], "--baseline /x is not an executable"),
+        (["--store", "production", "--baseline", "/bin/true"], "--baseline /bin/true does not"),
+        (["--update"], "--update needs --output"),
         (["--store", "own"], "--db is missing"),
         (["--measure", "speed"], "--measure speed: unknown value; choose from full"),
         (["--db", "a=/x", "--db", "a=/y"], "--db a=/y: another store is called a"),
@@ -346,6 +353,43 @@ def test_bad_input_is_one_line(run: Callable[..., Outcome], args: list[str], say
     assert outcome.code == 2
     last = outcome.stderr.splitlines()[-1]
     assert last.startswith(f"bkctl: {says}"), outcome.stderr
+
+
+@pytest.mark.thorough
+def test_a_kept_production_store_is_compared_with_a_baseline_and_joins_earlier_results(
+    run: Callable[..., Outcome], peers: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measured(name: str, command: Sequence[object], *others: Any) -> Measured:
+        is_baseline = command[0] == peers / "older"
+        if command[-1] == "--version":
+            return Measured(1.0, 1.0, 1, "bkctl 0.1.0")
+        done = bkctl(*command[1 if is_baseline else 3 :])
+        assert done.code == 0, done.stderr
+        return Measured(1.0, 8.0 if is_baseline else 2.0, 10 << 20, done.stdout)
+
+    monkeypatch.setattr("bkctl.bench.measure.run_measured", measured)
+    monkeypatch.setattr("bkctl.bench.run.run_measured", measured)
+    (peers / "older").touch(0o755)
+    store, output = tmp_path / "store", tmp_path / "bench.json"
+    facts = make_production_store(Shape.of(1), END_TS, store)
+    output.write_text(FINDINGS.to_json_text())
+    outcome = run(*SMALL, "--db", store, "--baseline", "older", "--output", output, "--update")
+    assert outcome.code == 0, outcome.stderr
+    assert "baseline: bkctl 0.1.0" in outcome.stdout
+    document = json.loads(output.read_text())
+    assert [(s["step"], s["tool"], s["relative_cpu"]) for s in document["production"]["steps"]] == [
+        ("opening", "bkctl", 0.25),
+        ("opening", "baseline", None),
+        ("full backup", "bkctl", None),
+        ("export of one table", "bkctl", None),
+    ]
+    findings = parse_findings(document)
+    assert findings.production is not None
+    assert findings.production.shape == facts.shape
+    assert findings.results == FINDINGS.results
+    assert FINDINGS.over(findings) == findings
+    assert "| opening | bkctl | 1 | 2.0 | 1.0 | 10 |" in markdown(findings)
+    assert (store / "db" / "CURRENT").exists()
 
 
 def test_an_invalid_refscan_program(work: Path) -> None:

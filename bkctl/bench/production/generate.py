@@ -34,7 +34,7 @@ from bkctl.bench.production.history import (
 )
 from bkctl.bench.production.shape import Content, Description, Shape
 from bkctl.bench.production.sst_files import ABOVE, BOTTOM, Level, Row, SstFile
-from bkctl.bench.production.tables import make_regions, table_name
+from bkctl.bench.production.tables import make_regions, table_id, table_name
 from bkctl.bench.production.workload import CLOCK, SEQUENCE, UPDATED_ROWS, Workload, index_counter
 from bkctl.codec.log import write_records
 from bkctl.codec.strings import I64
@@ -109,9 +109,8 @@ class _Generator:
             int(w.after(self._start)[CLOCK]) - end_ts for w, _ in self._schedule
         )
         self._content, self._table_content = Content(), Content()
-        # The busiest Region's table, of which no other Region need be busy.
         self._table = self._busy[0].table
-        self._table_id = table_of(self._busy[0].key(0))
+        self._table_id = table_id(self._table)
 
     def write(self) -> Description:
         """Write all files, and return the description of the store."""
@@ -142,7 +141,13 @@ class _Generator:
         )
         table = table_name(self._table)
         return Description(
-            shape, unflushed, self._end_ts, self._content, table, self._table_content
+            shape,
+            unflushed,
+            self._end_ts,
+            self._content,
+            table,
+            self._table_id,
+            self._table_content,
         )
 
     def _plan(self) -> list[tuple[Workload, int | None]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -36,7 +37,7 @@ class Shape(Struct, frozen=True):
 
 # TiKV's default limits for the MANIFEST, the WAL and Raft Engine.
 _FULL = Shape(128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000)
-_LEAST = Shape(32 << 10, 20, 1 << 20, 2 << 20, 30, 20)
+_LEAST = Shape(32 << 10, 20, 1280 << 10, 2 << 20, 30, 20)
 
 
 class Content(Struct):
@@ -59,8 +60,8 @@ class Description(Struct, frozen=True):
     - `shape`: the sizes that it really has.
     - `unflushed`: the bytes of the WAL's writes that are not in SST files.
     - `content`: what a full backup at `end_ts` holds.
-    - `table`, `table_content`: the name and the rows of a table that has rows in SST files, rows
-      only in the WAL, and rows only in the Raft log.
+    - `table`, `table_id`, `table_content`: the name, ID and rows of a table that has rows in SST
+      files, rows only in the WAL, and rows only in the Raft log.
     """
 
     shape: Shape
@@ -68,6 +69,7 @@ class Description(Struct, frozen=True):
     end_ts: int
     content: Content
     table: str
+    table_id: int
     table_content: Content
 
     def save(self, store: Path) -> None:
@@ -81,10 +83,10 @@ def description_of(store: Path) -> Description | None:
     Raise UsageError if the description cannot be read.
     """
     path = store / _DESCRIPTION
+    if not os.path.exists(path):
+        return None
     try:
         return msgspec.json.decode(read_small(path, 1 << 20), type=Description)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
     except (OSError, ValueError) as e:
         raise UsageError(
             f"{path}: cannot read the store's description ({e}); generate the store again"

@@ -82,9 +82,7 @@ def make_regions(shape: Shape, rng: random.Random) -> list[Region]:
     for extra in range(shape.regions - len(starts)):
         starts.append((large[extra % len(large)], (extra // len(large) + 1) * ROW_IDS))
     starts.sort()
-    keys = [
-        encode(_row_key(t, row) if row else table_prefix(_FIRST_TABLE + t)) for t, row in starts
-    ]
+    keys = [encode(_row_key(t, row) if row else table_prefix(table_id(t))) for t, row in starts]
     keys = [b"", *keys[1:], b""]
     regions = []
     for place, number in enumerate(rng.sample(range(1, 10 * len(starts)), len(starts))):
@@ -114,6 +112,11 @@ def make_note(rng: random.Random, *, is_long: bool) -> bytes:
     return prose[start : start + length]
 
 
+def table_id(table: int) -> int:
+    """Return the ID of the table with the number `table`."""
+    return _FIRST_TABLE + table
+
+
 def table_name(table: int) -> str:
     """Return the name of the table with the number `table`, with that of its database."""
     return f"tenant_{table // _TABLES_PER_DATABASE}.table_{table}"
@@ -126,7 +129,7 @@ def meta_pairs(tables: int) -> Iterator[tuple[bytes, bytes]]:
         database_id = _FIRST_DATABASE + table // _TABLES_PER_DATABASE
         if table % _TABLES_PER_DATABASE == 0:
             pairs |= schema.definitions(table_name(table).partition(".")[0], database_id, [])
-        key, _ = hash_range(b"DB:%d" % database_id, b"Table:%d" % (_FIRST_TABLE + table))
+        key, _ = hash_range(b"DB:%d" % database_id, b"Table:%d" % table_id(table))
         pairs[key] = table
     for key, value in sorted(pairs.items()):
         yield key, value if isinstance(value, bytes) else _definition(value)
@@ -134,7 +137,7 @@ def meta_pairs(tables: int) -> Iterator[tuple[bytes, bytes]]:
 
 def _definition(table: int) -> bytes:
     name = table_name(table).partition(".")[2]
-    head = {"id": _FIRST_TABLE + table, "name": {"O": name, "L": name}}
+    head = {"id": table_id(table), "name": {"O": name, "L": name}}
     return _json(head)[:-1] + b"," + _after_name(table % _MOST_NULL_COLUMNS)[1:]
 
 
@@ -157,7 +160,7 @@ def _json(document: object) -> bytes:
 
 
 def _row_key(table: int, row: int) -> bytes:
-    return table_prefix(_FIRST_TABLE + table) + b"_r" + (row | 1 << 63).to_bytes(8, "big")
+    return table_prefix(table_id(table)) + b"_r" + (row | 1 << 63).to_bytes(8, "big")
 
 
 @cache

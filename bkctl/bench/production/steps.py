@@ -1,0 +1,94 @@
+"""Run the commands that are measured on the production-shaped store, and check their answers.
+
+Opening is measured as a backup of one table's key range into noop://. That adds little work, and
+its checksum proves that the WAL and the Raft log were applied.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from bkctl.bench.measure import CommandFailedError, run_bkctl
+from bkctl.bench.production.shape import Content, Description
+from bkctl.bench.results import BASELINE, BKCTL, OPENING, BenchmarkRun
+from bkctl.bench.space import PeakSpace
+from bkctl.errors import BkctlError
+
+
+class Step(Struct, frozen=True):
+    """A command to measure.
+
+    - `answer`: extracts from its JSON output what must equal `truth`.
+    - `output`: its option for an output directory, if it needs one.
+    - `program`: another bkctl executable to run, or None for this one.
+    """
+
+    name: str
+    arguments: tuple[object, ...]
+    answer: Callable[[Any], object]
+    truth: object
+    output: str | None = None
+    program: Path | None = None
+
+    @property
+    def tool(self) -> str:
+        """The name of the program in the results."""
+        return BKCTL if self.program is None else BASELINE
+
+    def __str__(self) -> str:
+        return f"{self.name} by {self.tool}"
+
+    def run(self, folder: Path) -> tuple[BenchmarkRun, int]:
+        """Run the command in an empty directory; return its measurements and its temporary space.
+
+        Raise BkctlError if it fails or its answer is wrong.
+        """
+        work = folder / "work"
+        work.mkdir()
+        arguments = [*self.arguments, "--progress", "none", "--work-dir", work]
+        if self.output is not None:
+            arguments += [self.output, folder / "out"]
+        try:
+            with PeakSpace(work) as space:
+                measured = run_bkctl(arguments, folder, self.program, {"TMPDIR": str(work)})
+            answer = self.answer(json.loads(measured.stdout))
+        except CommandFailedError as e:
+            raise BkctlError(f"the benchmark stopped because {self} failed: {e}") from None
+        except (ValueError, LookupError, TypeError):
+            raise BkctlError(f"the benchmark stopped because {self} printed no report") from None
+        if answer != self.truth:
+            raise BkctlError(
+                f"the benchmark stopped because {self} gave a wrong answer: {answer}, where the "
+                f"store has {self.truth}"
+            )
+        return BenchmarkRun.of(measured), space.peak
+
+
+def production_steps(
+    store: Path, facts: Description, jobs: int, baseline: Path | None
+) -> list[Step]:
+    """Return the commands to measure on a store. `baseline` only opens it."""
+    common = "--db", store, "--jobs", jobs
+    backup = "backup", *common, "--region-map", "store", "--end-ts", facts.end_ts
+    keys = "--start-key", f"t{facts.table_id}", "--end-key", f"t{facts.table_id + 1}"
+    opening = *backup, *keys, "--storage", "noop://"
+    export = "export", *common, "--at", facts.end_ts, "--filter", facts.table, "--format", "csv"
+    programs = [None] if baseline is None else [None, baseline]
+    return [
+        *(Step(OPENING, opening, _content, facts.table_content, program=p) for p in programs),
+        Step("full backup", backup, _content, facts.content, "--storage"),
+        Step("export of one table", export, _rows, f"{facts.table_content.kvs} rows", "--to"),
+    ]
+
+
+def _content(report: Any) -> Content:
+    return Content(report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16))
+
+
+def _rows(report: Any) -> str:
+    return f"{report['rows']} rows"
