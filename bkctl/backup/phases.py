@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
-from bkctl.backup.dispatch.lock_retry import LOCKED, Again, joined
+from bkctl.backup.dispatch.lock_retry import LOCKED, joined
 from bkctl.backup.dispatch.needed_files import NeededFiles
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance, subdivided
@@ -38,7 +38,7 @@ from bkctl.backup.plan.damaged_store import (
     retry_without_corrupt_keys,
     undecided_keys,
 )
-from bkctl.backup.plan.open_stores import RenewableStores, can_repair, open_request
+from bkctl.backup.plan.open_stores import RenewableStores, can_repair
 from bkctl.backup.plan.renewal import Renewals, continue_after_release, require_gc_held
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.retries import (
@@ -48,6 +48,7 @@ from bkctl.backup.plan.retries import (
     retry_on_other_replicas,
     retry_without_corrupt_stores,
 )
+from bkctl.backup.plan.some_stores import open_for_retry, stores_of
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
@@ -118,7 +119,7 @@ def run_plan(
         result = _retry_locked_ranges(
             renewed(elsewhere(result)),
             job,
-            lambda locked: renewed(elsewhere(retry(locked))),
+            lambda locked, stores: renewed(elsewhere(retry(locked, stores))),
             context,
         )
         if not read.current and can_repair(request, context.executor):
@@ -147,7 +148,8 @@ def _continue_after_release(result: RunResult, retry: _RangeRetry) -> RunResult:
     renewals = Renewals(retry.context.notify, has_plain_keys=job.scope.has_plain_keys)
 
     def again(ranges: list[BackupRange], fineness: int) -> RunResult:
-        return replace(retry, job=replace(job, fineness=fineness))(ranges)
+        stores = frozenset(number for each in ranges for number in stores_of(job.stores, each))
+        return replace(retry, job=replace(job, fineness=fineness))(ranges, stores)
 
     return continue_after_release(result, again, renewals)
 
@@ -177,14 +179,15 @@ def _omit_undecided_keys(
 
 
 def _retry_locked_ranges(
-    result: RunResult, job: Job, again: Again, context: RunContext
+    result: RunResult,
+    job: Job,
+    again: Callable[[list[BackupRange], frozenset[int]], RunResult],
+    context: RunContext,
 ) -> RunResult:
     """Retry the key ranges that failed on transaction locks, and return `result` updated."""
     if job.is_part:
         return result  # the caller retries the entire per-store backup
-    return retry_locked_ranges(
-        result, job.request, job.stores.ident, job.scope.end_ts, again, context
-    )
+    return retry_locked_ranges(result, job.request, job.stores, job.scope.end_ts, again, context)
 
 
 @contextlib.contextmanager
@@ -367,9 +370,15 @@ class _RangeRetry(Struct, frozen=True):
     context: RunContext
     doubtful: KeySet
 
-    def __call__(self, ranges: list[BackupRange]) -> RunResult:
+    def __call__(
+        self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
+    ) -> RunResult:
+        """Back up `ranges`. `stores` are the indexes of the stores that may be enough for them."""
         job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
-        with RenewableStores(partial(open_request, job.request, executor, cancelled)) as opened:
+        reopen = partial(
+            open_for_retry, job.request, job.stores, stores, ranges, executor, cancelled
+        )
+        with RenewableStores(reopen) as opened:
             try:
                 check_stored_safe_point(job.request, job.scope, opened.stores)
             except UsageError as e:
@@ -386,7 +395,8 @@ class _RangeRetry(Struct, frozen=True):
                 if job.base.name and not job.scope.has_plain_keys
                 else job.base
             )
-            job = replace(job, stores=opened.stores, reads_all=True, base=base)
+            store_id = job.store_id or opened.stores.ident.store_id
+            job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True, base=base)
             read = plan_reads(job, found, executor.find_changes)
             usable = read.ranges
             if job.request.source.salvages:  # Newly found damage would be missing from the report.

@@ -6,6 +6,7 @@ A selection is valid only up to the next membership change; the new voters decid
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -40,6 +41,11 @@ class Candidate(Protocol):
 
 Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
 """Calls a function with each store's index, and returns the results in the same order."""
+Renew = Callable[[int], Candidate | None]
+"""Replaces the snapshot of the store with an index; returns None if the store is stopped."""
+
+ATTEMPTS = 3
+"""The most snapshots that are taken of a running store whose Raft log cannot be applied."""
 
 
 class Election:
@@ -59,27 +65,54 @@ class Election:
         - `each`: a replacement for `map`, which lets the caller query the stores in parallel. It is
           passed a function and indexes into `replayers`, and returns the results in order.
         """
-        self._replayers, self._allow_minority, self._each = replayers, allow_minority, each
+        self._replayers, self._allow_minority, self._each = list(replayers), allow_minority, each
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
 
-    def hold(self) -> dict[int, Choice]:
+    def hold(self, renew: Renew = lambda number: None) -> dict[int, Choice]:
         """Select the replica to back up for each Region, and return the selections by Region ID.
 
         This also applies the stores' Raft logs. A log entry can change a Region's voters, so
         selecting and applying alternate until the selection no longer changes.
+
+        A running store can change between the snapshots of its KV store and of its Raft log. If its
+        log cannot be applied, `renew` is therefore asked for a new snapshot of that store alone.
         """
         numbers = range(len(self._replayers))
         read = self._each(lambda number: self._replayers[number].read(), numbers)
-        idents = [ident for ident, _ in read]
+        idents, found = [ident for ident, _ in read], [statuses for _, statuses in read]
         check_idents(idents)
-        ids = [ident.store_id for ident in idents]
-        found, is_first = [replica_statuses for _, replica_statuses in read], True
+        choices = self._select(found, idents)
+        for _ in range(ATTEMPTS - 1):
+            troubled = [n for n in numbers if any(status.trouble for status in found[n])]
+            renewed = zip(troubled, self._each(partial(self._renew, renew), troubled), strict=True)
+            if not (fresh := {number: new for number, new in renewed if new is not None}):
+                break
+            for number, (ident, statuses) in fresh.items():
+                idents[number], found[number] = ident, statuses
+            self._decided = {k: v for k, v in self._decided.items() if k[0] not in fresh}
+            check_idents(idents)
+            choices = self._select(found, idents)
+        self._each(lambda number: self._replayers[number].finish(), numbers)
+        return choices
+
+    def _renew(
+        self, renew: Renew, number: int
+    ) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]] | None:
+        if (candidate := renew(number)) is None:
+            return None
+        self._replayers[number] = candidate
+        return candidate.read()
+
+    def _select(
+        self, found: list[tuple[ReplicaStatus, ...]], idents: Sequence[StoreIdent]
+    ) -> dict[int, Choice]:
+        """Select replicas and apply their logs; `found` is updated with each store's statuses."""
+        ids, is_first = [ident.store_id for ident in idents], True
         choices = choose(found, ids, allow_minority=self._allow_minority)
         while self._decide(choices) or is_first:
-            found, is_first = self._each(self._apply, numbers), False
+            found[:], is_first = self._each(self._apply, range(len(ids))), False
             choices = choose(found, ids, allow_minority=self._allow_minority)
-        self._each(lambda number: self._replayers[number].finish(), numbers)
         return choices
 
     def _apply(self, number: int) -> tuple[ReplicaStatus, ...]:

@@ -20,7 +20,7 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_choice import Choice
-from bkctl.cluster.replica_selection import Candidate, Election
+from bkctl.cluster.replica_selection import ATTEMPTS, Candidate, Election
 from bkctl.errors import SourceError, UsageError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -28,8 +28,6 @@ from bkctl.store.open_store import SourceOptions
 
 if TYPE_CHECKING:
     from typing_extensions import Self
-
-_ATTEMPTS = 3
 
 Elect = Callable[[Candidate, RaftSource], None]
 """Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
@@ -39,7 +37,7 @@ class Stores:
     """A context manager for a set of store snapshots with their Raft logs applied.
 
     `choices` has the selected replica of each Region. It is None if no selection was requested, or
-    for a single store without a Raft log.
+    for a single store without a Raft log. `is_partial` means that the backup has further stores.
     """
 
     def __init__(
@@ -56,6 +54,7 @@ class Stores:
         too.
         """
         self.choices = choices
+        self.is_partial = False
         self.allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
 
@@ -118,7 +117,8 @@ class Stores:
 
         That is so if all stores are stopped and a replica was selected for each Region.
         """
-        return self.choices is not None and not any(source.is_live for source in self.sources)
+        is_stopped = not any(source.is_live for source in self.sources)
+        return self.choices is not None and is_stopped and not self.is_partial
 
     def chosen(self) -> dict[int, tuple[int, str]] | None:
         """Return, by Region ID, the ID of the store selected for the Region and the reason why.
@@ -170,7 +170,7 @@ class LocalStores(Stores):
         store that cannot be read, and CorruptionError for a corrupt one.
         """
         super().__init__((), None, allow_minority=allow_minority)
-        self._elect = elect
+        self._elect, self._is_cancelled = elect, is_cancelled
         is_led = chooses or len(options) > 1
         self.own: tuple[RaftSource, ...] = ()
         try:
@@ -188,15 +188,31 @@ class LocalStores(Stores):
     def _replay(self) -> None:
         own = self.own
         with ExitStack() as stack:
-            replayers = [stack.enter_context(source.replaying()) for source in own]
+            replays = [stack.enter_context(ExitStack()) for _ in own]
+            replayers = [replays[n].enter_context(each.replaying()) for n, each in enumerate(own)]
+
+            def renew(number: int) -> Candidate | None:
+                old, replayer = self.own[number], replayers[number]
+                if not old.is_live or replayer is None:
+                    return None
+                replayer.finish()
+                replays[number].close()
+                old.close()
+                new = RaftSource(old.options, self._is_cancelled, is_led=True)
+                self.sources = self.own = (*self.own[:number], new, *self.own[number + 1 :])
+                replayers[number] = replays[number].enter_context(new.replaying())
+                if replayers[number] is None:
+                    raise no_raft_log(new.path)
+                return replayers[number]
+
             led = [replayer for replayer in replayers if replayer is not None]
             if self._elect is not None and len(led) == 1:
                 self._elect(led[0], self.own[0])
             elif len(led) == len(own):
-                self.choices = Election(led, allow_minority=self.allow_minority).hold()
+                self.choices = Election(led, allow_minority=self.allow_minority).hold(renew)
             elif len(own) > 1 or self._elect is not None:
                 raise no_raft_log(own[replayers.index(None)].path)
-        for source in own:
+        for source in self.own:
             source.finish_opening()
 
 
@@ -236,14 +252,15 @@ def open_stores(
     """Snapshot local stores and apply their Raft logs, with up to three attempts.
 
     A running store can change between the snapshots of its KV store and of its Raft log. If its log
-    cannot be applied, all stores are therefore opened again. See `LocalStores` for the parameters
+    cannot be applied, that store is therefore opened again. See `LocalStores` for the parameters
     and errors.
     """
-    for attempt in range(_ATTEMPTS):
+    for attempt in range(ATTEMPTS):
         stores = LocalStores(
             options, is_cancelled, chooses=chooses, allow_minority=allow_minority, elect=elect
         )
-        if attempt == _ATTEMPTS - 1 or not stores.is_troubled:
+        # A selection of replicas has made its own attempts.
+        if attempt == ATTEMPTS - 1 or stores.choices is not None or not stores.is_troubled:
             break
         stores.close()
     return stores

@@ -30,6 +30,7 @@ from bkctl.store.datadir.store_ident import (
     StoreIdent,
     parse_store_ident,
 )
+from bkctl.store.datadir.store_tail import mark_store
 from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage, Span
@@ -143,6 +144,7 @@ class Source:
     - `db_dir`: the snapshot directory, which any process can open with `Database`.
     - `path`, `manifest`: the store's own database directory and MANIFEST, for messages.
     - `is_live`: whether another process had the store open at snapshot time.
+    - `mark`: the state of the store's files just before the snapshot.
     - `lineage`: RocksDB's state at that time, from which a later backup detects changes.
     - `unknown_files`: the SST files that the MANIFEST never mentions.
     - `blob_files`: Titan's blob files.
@@ -174,6 +176,7 @@ class Source:
             salvages=options.salvages,
         )
         self.options = options
+        self.mark = mark_store(layout, options.raft_dir)
         self._replayer = replayer or Replayer(is_cancelled)
         # Start both subprocesses before there are descriptors for them to inherit.
         self._inspector = Inspector(is_cancelled)

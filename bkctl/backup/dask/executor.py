@@ -24,12 +24,13 @@ from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.locks import RemoteLockDecisions, decide_locks
 from bkctl.backup.dask.open_stores import (
     Readers,
+    RemoteOpener,
+    RemoteStores,
     StoreFailedError,
     how_to_start,
-    open_remote,
     open_source,
 )
-from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
+from bkctl.backup.dask.remote import RemoteAgent, RemoteLockWatch, RemoteSource
 from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.dispatch.executor import StoreJob
@@ -37,8 +38,8 @@ from bkctl.backup.dispatch.lost_readers import ReaderLostError
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.open_store import OpenStore
-from bkctl.cluster.stores import Stores, combined_store_options
-from bkctl.errors import WorkerDiedError
+from bkctl.cluster.stores import Stores
+from bkctl.errors import SourceError, WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.names import MAX_WRITER
@@ -219,28 +220,38 @@ class DaskExecutor:
         Raise UsageError if a store has no worker, or a worker runs another bkctl version.
         """
         attempts_left = _ATTEMPTS
-        while True:
-            attempts_left -= 1
+        with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
+            while True:
+                attempts_left -= 1
+                try:
+                    stores = opener.open(self._stores, options[0], allow_minority=allow_minority)
+                except StoreFailedError as e:
+                    if isinstance(e.cause, WorkerLostError) and attempts_left:
+                        continue  # retry with the remaining workers
+                    if is_cancelled() or not self._leave_out(e):
+                        raise e.cause from None
+                    attempts_left = _ATTEMPTS
+                else:
+                    return self._use(stores)
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        """Open some stores again; raise SourceError if one of them cannot be opened."""
+        wanted = [source.agent.store for source in earlier if isinstance(source, RemoteSource)]
+        if any(store not in self._stores for store in wanted):
+            raise SourceError("a store has been left out of the backup")
+        with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
             try:
-                stores = open_remote(
-                    self._scheduler,
-                    self._stores,
-                    # The options differ only in their paths, which `ClusterStore` supplies.
-                    combined_store_options([options[0]] * len(self._stores)),
-                    self._grace,
-                    is_cancelled,
-                    allow_minority=allow_minority,
-                )
+                return self._use(opener.open(wanted, options, allow_minority=False))
             except StoreFailedError as e:
-                if isinstance(e.cause, WorkerLostError) and attempts_left:
-                    continue  # retry with the remaining workers
-                if is_cancelled() or not self._leave_out(e):
-                    raise e.cause from None
-                attempts_left = _ATTEMPTS
-                continue
-            if not attempts_left or not stores.is_troubled:
-                break
-            stores.close()
+                raise SourceError(str(e.cause)) from None
+
+    def watch_locks(self, source: OpenStore) -> RemoteLockWatch:
+        assert isinstance(source, RemoteSource)
+        return RemoteLockWatch(source.agent)
+
+    def _use(self, stores: RemoteStores) -> Stores:
         self._snapshots.append(stores.readers)
         for own in stores.readers:
             self._register_agent(own, own.first.agent)

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 from msgspec import Struct, field
@@ -18,9 +19,9 @@ from bkctl.backup.dask.scheduler import RESOURCE, DaskWorker, Scheduler
 from bkctl.backup.dispatch.executor import StoreJob
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.replica_choice import Choice
-from bkctl.cluster.replica_selection import Each, Election
+from bkctl.cluster.replica_selection import Each, Election, Renew
 from bkctl.cluster.spread import spread_over_stores
-from bkctl.cluster.stores import Stores, no_raft_log
+from bkctl.cluster.stores import Stores, combined_store_options, no_raft_log
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -106,62 +107,92 @@ class RemoteStores(Stores):
         close_agents(self._scheduler, agents)
 
 
-def open_remote(
-    scheduler: Scheduler,
-    stores: Sequence[ClusterStore],
-    options: Sequence[SourceOptions],
-    grace: float,
-    is_cancelled: Callable[[], bool],
-    *,
-    allow_minority: bool,
-) -> RemoteStores:
-    """Open the stores of a distributed backup concurrently, and select a replica of each Region.
+class RemoteOpener:
+    """Opens stores on their machines, and keeps the healthy ones open if one of them fails.
 
-    Each store is opened on the Dask worker that can run the most jobs for it. Raise
-    StoreFailedError if a store cannot be opened, or still has no worker after `grace` seconds.
+    Call `close` to release the snapshots that no `open` has returned.
     """
-    workers = _find_workers(scheduler, stores, grace, is_cancelled)
-    opened: list[RemoteAgent] = []
 
-    def start(number: int) -> RemoteSource:
-        store = stores[number]
-        best = max(workers[store.id], key=lambda worker: worker.slots[store.id])
-        source = open_source(scheduler, best, store, options[number], is_cancelled)
-        opened.append(source.agent)
-        return source
+    def __init__(
+        self, scheduler: Scheduler, grace: float, is_cancelled: Callable[[], bool]
+    ) -> None:
+        self._scheduler, self._grace, self._is_cancelled = scheduler, grace, is_cancelled
+        self._started: dict[int, RemoteSource] = {}
 
-    def ask_store(ask: Callable[[int], _T], number: int) -> _T:
-        try:
-            return ask(number)
-        except (SourceError, AccessError, CorruptionError, StorageError, WorkerDiedError) as e:
-            raise StoreFailedError(stores[number], e) from None
-        except (UsageError, CancelledError):
-            raise
-        except BkctlError as e:  # for example, the host's disk is full or its worker is silent
-            raise StoreFailedError(stores[number], e) from None
+    def open(
+        self, stores: Sequence[ClusterStore], options: SourceOptions, *, allow_minority: bool
+    ) -> RemoteStores:
+        """Open the stores concurrently, and select a replica of each Region.
 
-    try:
+        Each store is opened on the Dask worker that can run the most jobs for it. Raise
+        StoreFailedError if a store cannot be opened, or still has no worker after `grace` seconds.
+        The next call then reuses the snapshots of the others.
+        """
+        # The options differ only in their paths, which `ClusterStore` supplies.
+        options = combined_store_options([options] * len(stores))[0]
+        workers = _find_workers(self._scheduler, stores, self._grace, self._is_cancelled)
+        # A finished snapshot cannot apply the entries that another selection may need.
+        for store_id in [n for n, source in self._started.items() if source.is_finished]:
+            self._drop(store_id)
+
+        def start(number: int) -> RemoteSource:
+            store = stores[number]
+            if store.id not in self._started:
+                best = max(workers[store.id], key=lambda worker: worker.slots[store.id])
+                self._started[store.id] = open_source(
+                    self._scheduler, best, store, options, self._is_cancelled
+                )
+            return self._started[store.id]
+
+        def renew(number: int) -> RemoteSource | None:
+            if not sources[number].is_running():
+                return None
+            self._drop(stores[number].id)
+            sources[number] = start(number)
+            if not sources[number].has_log:
+                raise no_raft_log(Path(stores[number].label))
+            return sources[number]
+
         with futures.ThreadPoolExecutor(len(stores)) as threads:
 
             def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
-                return list(threads.map(partial(ask_store, ask), numbers))
+                return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
             sources = each(start, range(len(stores)))
-            choices = _elect(sources, each, allow_minority)
-    except BaseException:
-        close_agents(scheduler, opened)
-        raise
-    readers = []
-    for number, (store, source) in enumerate(zip(stores, sources, strict=True)):
-        usable_workers = [source.agent.worker] if source.is_live else workers[store.id]
-        slots = sum(worker.slots[store.id] for worker in usable_workers)
-        chosen = [
-            choice
-            for choice in (choices or {}).values()
-            if choice.best is not None and not choice.unfit and choice.best.number == number
-        ]
-        readers.append(Readers(store, options[number], source, slots, chosen))
-    return RemoteStores(scheduler, readers, choices, allow_minority=allow_minority)
+            choices = _elect(sources, each, renew, allow_minority)
+        readers = []
+        for number, store in enumerate(stores):
+            source = self._started.pop(store.id)
+            usable_workers = [source.agent.worker] if source.is_live else workers[store.id]
+            slots = sum(worker.slots[store.id] for worker in usable_workers)
+            chosen = [
+                choice
+                for choice in (choices or {}).values()
+                if choice.best is not None and not choice.unfit and choice.best.number == number
+            ]
+            readers.append(Readers(store, options, source, slots, chosen))
+        return RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
+
+    def close(self) -> None:
+        """Stop the agents whose stores are not in use."""
+        close_agents(self._scheduler, [source.agent for source in self._started.values()])
+        self._started.clear()
+
+    def _drop(self, store_id: int) -> None:
+        if (source := self._started.pop(store_id, None)) is not None:
+            close_agents(self._scheduler, [source.agent])
+
+    def _ask(self, store: ClusterStore, ask: Callable[[], _T]) -> _T:
+        try:
+            return ask()
+        except (SourceError, AccessError, CorruptionError, StorageError, WorkerDiedError) as e:
+            cause: BkctlError = e
+        except (UsageError, CancelledError):
+            raise
+        except BkctlError as e:  # for example, the host's disk is full or its worker is silent
+            cause = e
+        self._drop(store.id)
+        raise StoreFailedError(store, cause)
 
 
 def _find_workers(
@@ -195,10 +226,12 @@ def _find_workers(
         pause.wait(_PAUSE_SECONDS)
 
 
-def _elect(sources: Sequence[RemoteSource], each: Each, minority: bool) -> dict[int, Choice] | None:
+def _elect(
+    sources: Sequence[RemoteSource], each: Each, renew: Renew, minority: bool
+) -> dict[int, Choice] | None:
     without_log = [source for source in sources if not source.has_log]
     if not without_log:
-        choices = Election(sources, allow_minority=minority, each=each).hold()
+        choices = Election(sources, allow_minority=minority, each=each).hold(renew)
         surveys = [source.replica_statuses for source in sources]
         return spread_over_stores(choices, surveys, [source.ident.store_id for source in sources])
     for source in sources:

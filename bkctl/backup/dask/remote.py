@@ -20,6 +20,7 @@ from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CancelledError, SourceError, UsageError, WorkerDiedError
+from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.files.access import lets_group_read
 from bkctl.regions.plan import BackupRange
 from bkctl.store.datadir.column_families import require_families
@@ -145,9 +146,14 @@ class RemoteSource:
         options = replace(options, warn=_ignore_warning)
         self.has_log = agent.ask(WorkerStore.open, options, agent.place)
         self._decided: list[Mapping[int, int]] = []
+        self._read: tuple[StoreIdent, tuple[ReplicaStatus, ...]] | None = None
+        self.is_finished = False
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        return self.agent.ask(WorkerStore.read)
+        """Return the store's identity and its latest replica statuses; may be called again."""
+        if self._read is None:
+            self._read = self.agent.ask(WorkerStore.read)
+        return self._read
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the remote store's Raft log to its snapshot, and return the status of each replica.
@@ -157,12 +163,19 @@ class RemoteSource:
         same entries.
         """
         self._decided.append(dict(decided or {}))
-        return self.agent.ask(WorkerStore.apply, self._decided[-1])
+        statuses = self.agent.ask(WorkerStore.apply, self._decided[-1])
+        self._read = self.read()[0], statuses
+        return statuses
+
+    def is_running(self) -> bool:
+        """Return `is_live`, which is known before `finish`."""
+        return self.agent.ask(WorkerStore.is_live)
 
     def finish(self) -> None:
         """Finish opening the store and fetch its properties; raise SourceError if its ID is
         unexpected.
         """
+        self.is_finished, self._read = True, None
         facts = self._facts = self.agent.ask(WorkerStore.finish)
         store = self.agent.store
         if not store.name and facts.ident.store_id != store.id:
@@ -255,6 +268,30 @@ class RemoteSource:
         """Do nothing: the remote processes of all stores are stopped together,
         by `close_agents`.
         """
+
+
+class RemoteLockWatch:
+    """A watch for the end of locks in a store on another machine."""
+
+    def __init__(self, agent: RemoteAgent) -> None:
+        self._agent: RemoteAgent | None = agent
+        self._is_started = False
+
+    def look(self, query: LockQuery) -> LockNews:
+        """Return the agent's news; if the agent is lost, anything may have happened."""
+        if self._agent is None:
+            return LockNews()
+        try:
+            if not self._is_started:
+                self._agent.ask(WorkerStore.watch_locks)
+                self._is_started = True
+            return self._agent.ask(WorkerStore.look_at_locks, query)
+        except (WorkerDiedError, CancelledError):
+            self._agent = None
+            return LockNews()
+
+    def close(self) -> None:
+        """Do nothing: the agent ends its watch when its store is closed."""
 
 
 class _FetchedRecords:

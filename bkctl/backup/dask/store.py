@@ -23,6 +23,7 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.errors import WorkerDiedError
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import parse_lock
+from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.regions.plan import BackupRange
 from bkctl.storage.url import RELAY
@@ -60,6 +61,7 @@ class WorkerStore:
     _source: RaftSource
     _replaying: AbstractContextManager[RaftReplayer | None]
     _replayer: RaftReplayer | None
+    _watch: LockWatch
 
     def __init__(self, is_cancelled: Callable[[], bool]) -> None:
         self._is_cancelled = is_cancelled
@@ -81,6 +83,9 @@ class WorkerStore:
         self._replaying = self._source.replaying()
         self._replayer = self._replaying.__enter__()
         return self._replayer is not None
+
+    def is_live(self) -> bool:
+        return self._source.is_live
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Return the store's identity and replica statuses; the store must have a Raft log."""
@@ -128,6 +133,14 @@ class WorkerStore:
     def keep_only(self, needs: Needs) -> Release | None:
         staging = () if self._staging is None else (self._staging,)
         return self._source.keep_only(structs.replace(needs, outputs=(*needs.outputs, *staging)))
+
+    def watch_locks(self) -> None:
+        """Start to watch for the end of locks, from the time of the snapshot."""
+        self._watch = LockWatch(self._source.options, self._source.mark)
+        self._held.callback(self._watch.close)
+
+    def look_at_locks(self, query: LockQuery) -> LockNews:
+        return self._watch.look(query)
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self._source.without(files)

@@ -30,7 +30,7 @@ from bkctl.backup.worker.messages import (
     StorageUsed,
 )
 from bkctl.errors import LowSpaceError, NoBaseError
-from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
@@ -253,6 +253,7 @@ class BackupRun:
                 range_event.kind,
                 range_event.message,
                 range_event.raw_key,
+                range_event.lock,
             )
         elif isinstance(range_event, StorageUsed):
             self._listener.storage_used(range_event.counts)
@@ -286,7 +287,13 @@ class BackupRun:
         self._listener.range_done(worker, done)
 
     def _fail(
-        self, worker: int, number: int, kind: str, message: str, raw_key: bytes | None = None
+        self,
+        worker: int,
+        number: int,
+        kind: str,
+        message: str,
+        raw_key: bytes | None = None,
+        lock: BlockingLock | None = None,
     ) -> None:
         members = members_of(self._open.pop(number).backup_range)
         if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
@@ -303,7 +310,7 @@ class BackupRun:
         for backup_range in members:
             if self._needed is not None:
                 self._needed.end(backup_range)
-            self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key))
+            self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key, lock))
             self._listener.range_failed(worker, backup_range, kind, message)
 
     def _handle_lost_job(self, lost: JobLost) -> None:

@@ -17,6 +17,7 @@ from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.stores import Stores
+from bkctl.mvcc.scan.lock_watch import Watch
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.store.open_store import SourceOptions
@@ -103,6 +104,18 @@ class Executor(Runner, Protocol):
 
         A store with data in SST files that its MANIFEST does not list is rejected.
         """
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        """Take new snapshots of only the stores of `earlier`, and select replicas among them.
+
+        `options` are those of any of the cluster's stores. Without a quorum, only committed entries
+        are applied.
+        """
+
+    def watch_locks(self, source: OpenStore) -> Watch:
+        """Start to watch for the end of the transaction locks that are in a store snapshot."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int

@@ -18,6 +18,7 @@ from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.salvaged_stores import open_salvaged_stores
 from bkctl.cluster.stores import Elect, Stores, open_stores
+from bkctl.mvcc.scan.lock_watch import LockWatch
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
 from bkctl.regions.plan import BackupRange
@@ -114,6 +115,16 @@ class LocalExecutor:
             stores.close()
             raise
         return stores
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        own = [source.options for source in earlier if isinstance(source, RaftSource)]
+        return self.open_stores(own, is_cancelled, chooses=True, allow_minority=False)
+
+    def watch_locks(self, source: OpenStore) -> LockWatch:
+        assert isinstance(source, RaftSource)
+        return LockWatch(source.options, source.mark)
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int

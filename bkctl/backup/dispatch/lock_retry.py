@@ -7,7 +7,7 @@ plus the outcome of the transactions that were still open before.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
@@ -27,6 +27,8 @@ EndLocks = Callable[[list[RangeFailure]], tuple[list[RangeFailure], list[RangeFa
 """A function that tries to resolve the locks of failed ranges; returns (still
 locked, retryable).
 """
+IsDue = Callable[[Sequence[RangeFailure], bool], bool]
+"""A function that says whether locked ranges are worth a retry; its flag marks the last chance."""
 
 
 class Timeout(Struct, frozen=True):
@@ -44,6 +46,7 @@ def wait_for_locks(
     is_cancelled: Callable[[], bool],
     end: EndLocks = lambda locked: ([], locked),
     pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
+    is_due: IsDue = lambda locked, is_last: True,
 ) -> RunResult:
     """Retry the key ranges that failed on transaction locks, until none is locked or time runs out.
 
@@ -54,6 +57,7 @@ def wait_for_locks(
     - `end`: a function that is called before each retry with the failures caused by locks. It
       returns two lists: the failures to give up on, and the failures to retry.
     - `pauses`: the first and the longest pause between retries, in seconds.
+    - `is_due`: a function that is called after each pause, and can put off the retry.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []
@@ -69,7 +73,13 @@ def wait_for_locks(
         result.cancelled = is_cancelled()
         if not free or left <= 0 or result.cancelled:
             break
-        result = joined(result, again([failure.backup_range for failure in free]), others)
+        is_last = timeout.clock() >= deadline
+        if is_due(free, is_last):
+            result = joined(result, again([failure.backup_range for failure in free]), others)
+        elif not is_last and timeout.clock() >= deadline:
+            deadline = (
+                timeout.clock() + _SHORTEST_PAUSE
+            )  # The check itself used up the last chance.
     result.failures += held
     return result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.regions.plan import BackupRange
 
 
@@ -12,9 +13,13 @@ class RangeFailure(Struct, frozen=True):
 
     - `kind`: the error's category, such as `key_is_locked` (see `bkctl.errors.KINDS`).
     - `raw_key`: the user key that caused the failure, or None if no single key is known.
+    - `lock`: the transaction lock that the scan found, if that is the cause.
+    - `is_held`: whether the cluster has said that a running transaction still blocks the range.
     """
 
     backup_range: BackupRange
     kind: str
     message: str
     raw_key: bytes | None = None
+    lock: BlockingLock | None = None
+    is_held: bool = False

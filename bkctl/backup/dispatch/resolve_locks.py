@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.lock_retry import Again, Timeout, wait_for_locks
+from bkctl.backup.dispatch.lock_retry import Again, IsDue, Timeout, wait_for_locks
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.mvcc.format.lock import LOCK_REMEDY
@@ -34,6 +34,7 @@ _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
 _PD_SECONDS = 10.0
+_NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
 
 Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
 """A function that asks the cluster to resolve each range's locks; None marks an unblocked range."""
@@ -69,16 +70,18 @@ def resolve_locks(
     again: Again,
     is_cancelled: Callable[[], bool],
     timeout: Timeout | None = None,
+    is_due: IsDue = lambda locked, is_last: True,
 ) -> RunResult:
     """Ask the running cluster to resolve blocking transaction locks, and retry the locked key
     ranges.
 
     Return `result` merged with the results of the retries. A follower replica may see the resolved
     locks only later, so retries continue until `timeout` expires (one minute by default).
+    `is_due` can put off a retry.
     """
     timeout = timeout or Timeout(_APPLY_SECONDS)
     end = partial(end_locks, ask=ask)
-    return wait_for_locks(result, timeout, again, is_cancelled, end, (0.0, _LONGEST_PAUSE))
+    return wait_for_locks(result, timeout, again, is_cancelled, end, (0.0, _LONGEST_PAUSE), is_due)
 
 
 def end_locks(
@@ -98,9 +101,8 @@ def end_locks(
 
 
 def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
-    message = failure.message.removesuffix(LOCK_REMEDY)
-    message += "; the cluster has resolved the lock, but this store has not applied that yet"
-    return replace(failure, message=message)
+    message = failure.message.removesuffix(_NOT_APPLIED).removesuffix(LOCK_REMEDY)
+    return replace(failure, message=message + _NOT_APPLIED, is_held=False)
 
 
 class AskCluster(Struct, frozen=True):
@@ -147,7 +149,7 @@ class AskCluster(Struct, frozen=True):
             "--wait-locks to wait for the transaction, or back up with an --end-ts earlier than "
             "its start_ts"
         )
-        return replace(failure, message=message)
+        return replace(failure, message=message, is_held=True)
 
     @contextlib.contextmanager
     def _resolver(self) -> Iterator[LockResolver]:
@@ -170,7 +172,8 @@ class AskCluster(Struct, frozen=True):
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
     message = failure.message.removesuffix(LOCK_REMEDY)
-    return replace(failure, message=f"{message}; the cluster did not resolve the lock: {error}")
+    message += f"; the cluster did not resolve the lock: {error}"
+    return replace(failure, message=message, is_held=False)
 
 
 @contextlib.contextmanager

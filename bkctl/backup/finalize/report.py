@@ -20,6 +20,7 @@ from bkctl.backup.model.key_coverage import disjoint_lost_keys, without
 from bkctl.backup.model.range_progress import find_containing_range, span_of
 from bkctl.backup.model.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.plan import to_raw_key
 from bkctl.repository.backup_dir.report import (
@@ -197,7 +198,7 @@ def with_statistics(report: Report, result: RunResult) -> Report:
             )
             for failure in result.failures
         ),
-        decided_locks=tuple(result.decided_locks),
+        decided_locks=tuple(summarize_locks(result.decided_locks)),
     )
 
 

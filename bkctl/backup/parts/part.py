@@ -19,9 +19,7 @@ from msgspec import Struct, structs
 
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.local_executor import backup_workers
-from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout, pause_for
-from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, OnlineCluster, end_locks
+from bkctl.backup.dispatch.lock_retry import Timeout
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.finalize.settled_regions import running_quorums, settled_regions
@@ -36,6 +34,7 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
+from bkctl.backup.parts.lock_wait import LockWait
 from bkctl.backup.parts.parts_dir import records_of
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in_time
@@ -51,7 +50,7 @@ from bkctl.backup.plan.renewal import STALLED, Renewals, UnprotectedError, requi
 from bkctl.backup.plan.replica_checks import chosen_notes
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
-from bkctl.errors import CancelledError, LowSpaceError, UsageError
+from bkctl.errors import LowSpaceError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
@@ -62,10 +61,6 @@ from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
-_LOCK_PAUSE = 10.0
-_MOST_FREED = 5
-_FREED_PAUSE = 2.0
-
 
 class PartOutcome(Struct, frozen=True):
     """The result of backing up one store as its share of a multi-machine backup (`--part`).
@@ -73,14 +68,11 @@ class PartOutcome(Struct, frozen=True):
     - `left`: messages for the user about the work that other stores must still do.
     - `is_elected`: whether the stores have agreed which replica to back up for each Region of this
       store.
-    - `is_freed`: whether a retry can succeed, because the cluster has resolved transaction locks
-      that made key ranges fail.
     """
 
     report: Report
     left: tuple[str, ...]
     is_elected: bool
-    is_freed: bool = False
 
 
 class Attempt(Struct, frozen=True):
@@ -128,39 +120,27 @@ def take_share(
 
     Each attempt starts from the beginning, because other replicas may be selected by then.
     """
-    locks, waiting = request.wait_locks, Waiting(attempt.timeout, is_cancelled)
-    cluster = request.cluster if request.resolve_locks else None
-    deadline = None if locks is None else locks.clock() + locks.seconds
-    freed, most_done = 0, (0, 0)
+    waiting, most_done = Waiting(attempt.timeout, is_cancelled), (0, 0)
     renewals = Renewals(notify, has_plain_keys=False)
-    while True:
-        outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, cluster)
-        if attempt.in_round:
-            failed = (KeyRange(each.start_key, each.end_key) for each in outcome.report.errors)
-            attempt = structs.replace(attempt, only=KeySet.of(failed), takes_over=True)
-            waiting = Waiting(None)
-        report = outcome.report
-        released = next((each for each in report.errors if each.kind == LowSpaceError.kind), None)
-        if released is not None and not is_cancelled():
-            done = report.total_bytes, report.ranges.done
-            if not renewals.begin(released.message, has_progressed=done > most_done):
-                raise LowSpaceError(f"{released.message}; {STALLED}")
-            most_done = max(most_done, done)
-            attempt = structs.replace(attempt, fineness=renewals.fineness)
-            continue
-        if outcome.is_freed and freed < _MOST_FREED and not is_cancelled():
-            # A follower may apply the lock resolution later.
-            pause_for(freed * _FREED_PAUSE, locks or Timeout(0), is_cancelled)
-            freed += 1
-            continue
-        is_locked = any(error.kind == LOCKED for error in outcome.report.errors)
-        if locks is None or deadline is None or not is_locked or is_cancelled():
-            return outcome
-        if (left := deadline - locks.clock()) <= 0:
-            return outcome
-        pause_for(min(left, _LOCK_PAUSE), locks, is_cancelled)
-        if is_cancelled():
-            raise CancelledError(0)
+    with contextlib.closing(LockWait(request, notify, is_cancelled)) as locks:
+        while True:
+            outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, locks)
+            report = outcome.report
+            if attempt.in_round:
+                failed = (KeyRange(each.start_key, each.end_key) for each in report.errors)
+                attempt = structs.replace(attempt, only=KeySet.of(failed), takes_over=True)
+                waiting = Waiting(None)
+            if is_cancelled():
+                return outcome
+            released = next((e for e in report.errors if e.kind == LowSpaceError.kind), None)
+            if released is not None:
+                done = report.total_bytes, report.ranges.done
+                if not renewals.begin(released.message, has_progressed=done > most_done):
+                    raise LowSpaceError(f"{released.message}; {STALLED}")
+                most_done = max(most_done, done)
+                attempt = structs.replace(attempt, fineness=renewals.fineness)
+            elif not locks.wait():
+                return outcome
 
 
 def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
@@ -206,7 +186,7 @@ def _take(
     notify: Callable[[str], None],
     waiting: Waiting,
     attempt: Attempt,
-    cluster: OnlineCluster | None = None,
+    locks: LockWait,
 ) -> PartOutcome:
     started_at = time.time()
     if request.cipher is not None:
@@ -222,6 +202,7 @@ def _take(
         with open_request(request, executor, is_cancelled, notify) as stores:
             part = joining.joined(stores.ident.api_version)
             store_id, parts_folder = part.state.store_id, part.folder
+            others = parts_folder.signature(store_id)
             if attempt.takes_over:
                 part = structs.replace(
                     part, quorum=structs.replace(part.quorum, preferred=store_id)
@@ -253,24 +234,14 @@ def _take(
                 if keys is not None:
                     whole = structs.replace(attempt, only=None)
                     read, claimed, result = _run(job, part, keys, whole, context)
-            freed = []
-            if cluster is not None:
-                ask = AskCluster(
-                    cluster,
-                    stores.ident.cluster_id,
-                    stores.ident.api_version,
-                    job.scope.end_ts,
-                    notify=notify,
-                    is_cancelled=is_cancelled,
-                )
-                freed = _end_locks(result, ask)
+            locks.end(result, job, executor, others)
             report = summarize_run(job, read, claimed, result)
         parts_folder.write_report(store_id, report)
     left = tuple(_describe_remaining_work(part.quorum, part.state))
     if request.tables is not None and (keys is None or keys is META_KEYS):
         left += ("the tables that --filter selects are unknown until TiDB's schemas are backed up",)
         is_elected = False
-    return PartOutcome(report, left, is_elected, bool(freed))
+    return PartOutcome(report, left, is_elected)
 
 
 def _run(
@@ -337,16 +308,6 @@ def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | N
         if keys is not None or not waiting.pause():
             break
     return keys
-
-
-def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
-    """Have the cluster resolve the locks of failed ranges, and return the failures to retry."""
-    locked = [failure for failure in result.failures if failure.kind == LOCKED]
-    if not locked:
-        return []
-    stays, free = end_locks(locked, ask)
-    result.failures = [each for each in result.failures if each.kind != LOCKED] + stays + free
-    return free
 
 
 @contextlib.contextmanager

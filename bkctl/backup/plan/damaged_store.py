@@ -131,18 +131,14 @@ def undecided_keys(
     helper = Helper(_lock_finder, "salvage", is_cancelled)
     try:
         batches = helper.ask(RangeJob(task, tuple(enumerate(locked))))
-        return [
-            UncoveredKeys(KeyRange(key, key + b"\0"), 0, _UNDECIDED)
-            for batch in batches
-            for key in batch
-        ]
+        return [UncoveredKeys(keys, 0, _UNDECIDED) for batch in batches for keys in batch]
     except HelperDiedError as e:
         raise reader_death_error(task.views[locked[0].view].source, e) from None
     finally:
         helper.close()
 
 
-def _lock_finder() -> Callable[[RangeJob], Iterator[list[bytes]]]:
+def _lock_finder() -> Callable[[RangeJob], Iterator[list[KeyRange]]]:
     from bkctl.backup.worker.undecided_locks import find_undecided_locks
 
     return find_undecided_locks

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.executor import ExcludesStores
-from bkctl.backup.dispatch.lock_retry import Again, joined, wait_for_locks
+from bkctl.backup.dispatch.lock_retry import LOCKED, Again, Timeout, joined, wait_for_locks
 from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
+from bkctl.backup.dispatch.retry_gate import RetryGate
 from bkctl.backup.model.range_progress import span_of
+from bkctl.backup.plan.some_stores import stores_of
 from bkctl.cluster.stores import Stores
 from bkctl.errors import CorruptionError
+from bkctl.mvcc.scan.lock_watch import LockQuery, Watch
 from bkctl.regions.check import NOT_LEADER
+from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
@@ -109,33 +115,73 @@ def retry_on_other_replicas(
 def retry_locked_ranges(
     result: RunResult,
     request: BackupRequest,
-    ident: StoreIdent,
+    stores: Stores,
     end_ts: int,
-    again: Again,
+    again: Callable[[list[BackupRange], frozenset[int]], RunResult],
     context: RunContext,
 ) -> RunResult:
     """Retry the key ranges that failed on transaction locks, and return `result` updated.
 
     `--resolve-locks` asks the cluster to resolve the locks first, and `--wait-locks` waits for
-    their transactions to end. `again` backs up key ranges from a new store snapshot.
+    their transactions to end. `again` backs up key ranges from new snapshots, and is told which of
+    `stores` it needs for that, by index.
     """
+    if not any(failure.kind == LOCKED for failure in result.failures):
+        return result
+    watches = [context.executor.watch_locks(source) for source in stores.sources]
+    ask = cluster_asker(request, stores.ident, end_ts, context.notify, context.is_cancelled)
+    gate = open_gate(watches, request, end_ts, ask, partial(stores_of, stores))
+
+    def retried(ranges: list[BackupRange]) -> RunResult:
+        return again(ranges, gate.stores)
 
     def resolved(result: RunResult) -> RunResult:
-        if request.cluster is None or not request.resolve_locks:
+        if ask is None:
             return result
-        ask = AskCluster(
-            request.cluster,
-            ident.cluster_id,
-            ident.api_version,
-            end_ts,
-            notify=context.notify,
-            is_cancelled=context.is_cancelled,
-        )
-        return resolve_locks(result, ask, again, context.is_cancelled)
+        return resolve_locks(result, ask, retried, context.is_cancelled, is_due=gate.is_applied)
 
-    result = resolved(result)
-    if request.wait_locks is None:
-        return result
-    return wait_for_locks(
-        result, request.wait_locks, lambda ranges: resolved(again(ranges)), context.is_cancelled
+    with contextlib.closing(gate):
+        result = resolved(result)
+        if request.wait_locks is None:
+            return result
+        return wait_for_locks(
+            result,
+            request.wait_locks,
+            lambda ranges: resolved(retried(ranges)),
+            context.is_cancelled,
+            is_due=gate.is_due,
+        )
+
+
+def cluster_asker(
+    request: BackupRequest,
+    ident: StoreIdent,
+    end_ts: int,
+    notify: Callable[[str], None],
+    is_cancelled: Callable[[], bool],
+) -> AskCluster | None:
+    """Return a function that has the cluster resolve locks, or None if the request rules it out."""
+    if request.cluster is None or not request.resolve_locks:
+        return None
+    return AskCluster(
+        request.cluster, ident.cluster_id, ident.api_version, end_ts, notify, is_cancelled
+    )
+
+
+def open_gate(
+    watches: Sequence[Watch],
+    request: BackupRequest,
+    end_ts: int,
+    ask: AskCluster | None,
+    homes: Callable[[BackupRange], set[int]] = lambda brange: {0},
+) -> RetryGate:
+    """Return the gate for one wait for locks, which takes over `watches`."""
+    return RetryGate(
+        watches,
+        LockQuery(frozenset(), end_ts, request.resolve_locks),
+        (request.wait_locks or Timeout(0)).clock,
+        ask=ask,
+        bypassed=() if ask is None else ask.cluster.bypassed_at(end_ts),
+        homes=homes,
+        has_cluster_stopped=None if ask is None else ask.cluster.is_stopped,
     )

@@ -199,9 +199,9 @@ class _SchemaCopy(Struct):
         result = retry_locked_ranges(
             elsewhere(result),
             request,
-            stores.ident,
+            stores,
             self.end_ts,
-            lambda locked: elsewhere(again(locked)),
+            lambda locked, _: elsewhere(again(locked)),
             context,
         )
         return result if result.cancelled or (newest.failures and result.failures) else newest

@@ -27,7 +27,8 @@ from bkctl.backup.worker.messages import (
 from bkctl.backup.worker.txn_range import Advance, BaseChain, Ranges
 from bkctl.backup.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
 from bkctl.errors import BkctlError, CancelledError, ShortageError
-from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.format.lock import BlockedError, DecidedLock
+from bkctl.mvcc.format.lock_summary import LockCounts, summarize_locks
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.process import heartbeat
@@ -65,6 +66,7 @@ class _Opened:
         self._base: BaseChain | None = None
         self._routes: Routes | None = None
         self.storage_metrics = Metrics()
+        self.lock_counts = LockCounts()
 
     def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
         if self._task != task or not (self._storage and self._saver):
@@ -136,6 +138,7 @@ class _Opened:
         for database in (*self._deciding.values(), *self._databases.values()):
             database.close()
         self._deciding.clear()
+        self.lock_counts.clear()
         self._databases.clear()
         if self._base is not None:
             self._base.close()
@@ -322,7 +325,7 @@ class JobRun:
                     number,
                     brange,
                     files,
-                    decided,
+                    summarize_locks(decided, _opened.lock_counts),
                     *seconds,
                     is_unchanged=is_unchanged,
                     content=self._ranges.content,
@@ -385,7 +388,8 @@ def _failure(
     """Return the event for a failed range; `system_kind` is the kind of a built-in exception."""
     if isinstance(error, BkctlError):
         is_shortage = isinstance(error, ShortageError)
-        return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage)
+        lock = error.lock if isinstance(error, BlockedError) else None
+        return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage, lock)
     is_shortage = shortage_from_error(error) is not None
     return RangeFailed(number, system_kind, describe_failure(error), None, is_shortage)
 

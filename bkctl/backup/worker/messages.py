@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from bkctl.backup.worker.uploader import PendingFile, Saver
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.entries.entry_batch import EntryBatch
-    from bkctl.mvcc.format.lock import DecidedLock
+    from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
     from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
@@ -251,7 +251,7 @@ class RangeFailed(Struct, frozen=True):
     """A worker's report that a key range could not be backed up, with the error's kind and message.
 
     `raw_key` is the user key that caused the failure, if it is known. `is_shortage` says that the
-    worker ran out of a resource.
+    worker ran out of a resource. `lock` is the transaction lock that blocked the range.
     """
 
     number: int
@@ -259,6 +259,7 @@ class RangeFailed(Struct, frozen=True):
     message: str
     raw_key: bytes | None = None
     is_shortage: bool = False
+    lock: BlockingLock | None = None
 
 
 class RangesEnded(Struct, frozen=True):

@@ -218,9 +218,9 @@ def _print_summary(report: Report) -> None:
             f"{len(report.uncertain):,} uncertain, listed in report.json"
         )
     if report.decided_locks:
-        count = format_count(len(report.decided_locks), "lock")
+        count = format_count(sum(lock.count for lock in report.decided_locks), "lock")
         page.line(f"  locks   {count} resolved by transaction status, listed in report.json")
-        if presumed := sum(lock.is_presumed for lock in report.decided_locks):
+        if presumed := sum(lock.count for lock in report.decided_locks if lock.is_presumed):
             count = format_count(presumed, "lock")
             page.line(f"          {count} of abandoned transactions, which can no longer commit")
 

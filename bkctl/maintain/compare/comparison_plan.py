@@ -8,7 +8,7 @@ differences.
 from __future__ import annotations
 
 import itertools
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
@@ -25,7 +25,7 @@ from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.maintain.check.metadata import Description
 from bkctl.maintain.compare.chain_plan import Chain, ChainPlan
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, split_into_segments
-from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.format.lock_summary import LocksByKey
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -155,9 +155,10 @@ def _chain_segments(
     Yield (key range, settings for reading that range from the store). The settings are based on
     `snapshot`, but start at timestamp 0, because a chain also holds the data of its full backup.
     """
-    decided = sorted(chain.decided_locks, key=_lock_key)
+    decided = LocksByKey(chain.decided_locks)
     for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
-        yield segment, replace(snapshot, start_ts=0, decided=_decided_in(segment, decided))
+        own = decided.within(segment.start_key, segment.end_key)
+        yield segment, replace(snapshot, start_ts=0, decided=own)
 
 
 def _single_backup_segments(
@@ -170,12 +171,13 @@ def _single_backup_segments(
     and with the same decisions to commit or roll back locked transactions.
     """
     covered = sorted((report and report.covered) or (), key=_first_key)
-    decided = sorted((report and report.decided_locks) or (), key=_lock_key)
+    decided = LocksByKey((report and report.decided_locks) or ())
     for segment in segments:
         start_ts = _range_start_ts(segment, snapshot.start_ts, covered)
         if start_ts and snapshot.has_plain_keys:
             continue  # without timestamps, unchanged data in the base cannot be identified
-        yield segment, replace(snapshot, start_ts=start_ts, decided=_decided_in(segment, decided))
+        own = decided.within(segment.start_key, segment.end_key)
+        yield segment, replace(snapshot, start_ts=start_ts, decided=own)
 
 
 def _outside_chain(
@@ -318,16 +320,6 @@ def _range_start_ts(segment: ComparedRange, start_ts: int, covered: Sequence[Cov
     if number >= 0 and segment.start_key in KeySet((covered[number].keys,)):
         return covered[number].start_ts
     return start_ts
-
-
-def _decided_in(segment: ComparedRange, decided: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
-    first = bisect_left(decided, segment.start_key, key=_lock_key)
-    end = segment.end_key
-    return tuple(decided[first : bisect_left(decided, end, key=_lock_key) if end else None])
-
-
-def _lock_key(lock: DecidedLock) -> bytes:
-    return lock.key
 
 
 def _first_key(covered: CoveredKeys) -> bytes:

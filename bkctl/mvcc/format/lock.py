@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.format.keys import MAX_TS
 
 LOCK_REMEDY = (
@@ -57,6 +57,20 @@ class Lock(Struct, frozen=True):
         return not (end_ts == MAX_TS and raw_key == self.primary and not self.use_async_commit)
 
 
+class BlockingLock(Struct, frozen=True):
+    """The identity of a lock that blocks a read; `key` and `primary` are raw user keys."""
+
+    key: bytes
+    primary: bytes
+    start_ts: int
+
+
+class BlockedError(KeyIsLockedError):
+    """A scan of a store snapshot has found `lock`."""
+
+    lock: BlockingLock
+
+
 class DecidedLock(Struct, frozen=True, omit_defaults=True):
     """A transaction lock whose transaction is known to be committed or rolled back.
 
@@ -64,6 +78,8 @@ class DecidedLock(Struct, frozen=True, omit_defaults=True):
     - `start_ts`, `commit_ts`: TSOs. `commit_ts` is None if the transaction was rolled back.
     - `is_presumed`: whether no commit or rollback record exists, and the status was inferred
       because the cluster is offline (`bkctl.mvcc.scan.lock_inference`).
+    - `count`, `last_key`: an entry can stand for many locks of one transaction, whose keys are then
+      from `key` to `last_key` inclusive (`bkctl.mvcc.format.lock_summary`).
     """
 
     key: Hex
@@ -71,6 +87,8 @@ class DecidedLock(Struct, frozen=True, omit_defaults=True):
     start_ts: Count
     commit_ts: Count | None
     is_presumed: bool = field(default=False, name="presumed")
+    count: Count = 1
+    last_key: Hex = b""
 
 
 def parse_lock(value: bytes) -> Lock:

@@ -7,17 +7,24 @@ The scanner checks locks, reads versions, selects the visible ones with
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Iterator
 from typing import Protocol
 
 import numpy as np
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import CorruptionError, KeyIsLockedError
+from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.entry_batch import BATCH_LIMIT, EntryBatch, EntrySegment
 from bkctl.mvcc.format.keys import MAX_TS, decode_data_key
-from bkctl.mvcc.format.lock import LOCK_REMEDY, DecidedLock, Lock, parse_lock
+from bkctl.mvcc.format.lock import (
+    LOCK_REMEDY,
+    BlockedError,
+    BlockingLock,
+    DecidedLock,
+    Lock,
+    parse_lock,
+)
+from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider, WithDecided, committed_records
@@ -25,7 +32,6 @@ from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 
-_MOST_LISTED = 32
 _LOCKS_AT_A_TIME = 1024
 # Limit the batch size, because a scan can only be stopped or report progress between batches.
 _LONG_BATCH_BYTES = 16 << 20
@@ -89,11 +95,16 @@ class EntryScanner:
         were committed by `end_ts`. Raise KeyIsLockedError for the first lock that cannot be
         resolved, unless `bypass` shows that its transaction can only commit later.
 
-        A transaction can have millions of locks. If it adds nothing to the scan, only its first
-        locks are returned.
+        A transaction can have millions of locks, so one entry stands for those of a large one.
         """
-        decided: list[DecidedLock] = []
-        counts: Counter[int] = Counter()
+        decided = summarize_locks(self._decide_locks(decider, bypass))
+        if decider is not None and decided:
+            self.count_decided(decider)
+        return decided
+
+    def _decide_locks(
+        self, decider: Decider | None, bypass: Bypass | None
+    ) -> Iterator[DecidedLock]:
         for data_key, value in self._locks():
             raw_key = decode_data_key(data_key)
             try:
@@ -111,13 +122,7 @@ class EntryScanner:
                 raise
             if found is None:
                 raise _locked_error(raw_key, lock, decider)
-            counts[lock.start_ts] += 1
-            is_read = found.commit_ts is not None and found.commit_ts <= self._end_ts
-            if is_read or counts[lock.start_ts] <= _MOST_LISTED:
-                decided.append(found)
-        if decider is not None and decided:
-            self.count_decided(decider)
-        return decided
+            yield found
 
     def count_decided(self, decider: Decider) -> None:
         """Make the scan include writes that are committed but still stored as locks.
@@ -226,11 +231,11 @@ def _lock_at(data_key: bytes, value: bytes) -> Lock:
         ) from None
 
 
-def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> KeyIsLockedError:
+def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> BlockedError:
     why = "add --resolve-locks" if decider is None else decider.why_undecided(lock)
-    error = KeyIsLockedError(
+    error = BlockedError(
         f"key is locked: key {raw_key.hex().upper()}, primary {lock.primary.hex().upper()}, "
         f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}{LOCK_REMEDY}"
     )
-    error.raw_key = raw_key
+    error.raw_key, error.lock = raw_key, BlockingLock(raw_key, lock.primary, lock.start_ts)
     return error

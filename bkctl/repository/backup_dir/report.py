@@ -12,7 +12,8 @@
      "replicas": [see `report_replica`...], "minority": [region ids...], "notes": [texts...],
      "storage", "started_at", "codec", "resumed", "base", "base_end_ts", "base_sha256",
      "merged_from": [names...], "merged_sha256",
-     "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed"}...],
+     "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed", "count",
+                        "last_key"}...],
      "lineages": [{"store_id", see `bkctl.store.format.version_state`}...],
      "sequences": [{"store_id", "sequence"}...],
      "contents": [{"start_key", "end_key", "digest"}...],
@@ -38,7 +39,8 @@ optional:
     minority           Regions read without a Raft quorum, which may be missing writes
     notes              human-readable remarks
     decided_locks      resolved transaction locks; `commit_ts` is null for a rollback, and
-                       `presumed` means that the outcome was inferred as the cluster is offline
+                       `presumed` means that the outcome was inferred as the cluster is offline.
+                       An entry with `count` stands for that many locks, up to `last_key`
     merged_from        the source backups of a merge, oldest first
     merged_sha256      the hash of the last source backup's backupmeta
     lineages, contents the state from which the next backup detects changes in the stores

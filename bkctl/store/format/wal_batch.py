@@ -38,6 +38,18 @@ def puts(batch: bytes) -> Iterator[tuple[int, bytes, bytes]]:
             yield family, strings[0], strings[1]
 
 
+def key_writes(batch: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the key and value of each put, and the key and None of each deletion of one key.
+
+    Raise CorruptionError if the batch is malformed.
+    """
+    for tag, _, strings in _writes(batch):
+        if tag in (_DEFAULT_PUT, _PUT):
+            yield strings[0], strings[1]
+        elif tag in _DELETIONS:
+            yield strings[0], None
+
+
 def _writes(batch: bytes) -> Iterator[tuple[int, int, list[bytes]]]:
     """Yield the tag, the column family ID and the strings of each write."""
     pos = _HEADER_SIZE

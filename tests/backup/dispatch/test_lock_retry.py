@@ -79,7 +79,7 @@ def test_waiting_for_locks_times_out(tmp_path: Path) -> None:
     assert [error.kind for error in report.errors] == ["key_is_locked"]
     assert (report.status, report.ranges.done) == ("partial", 1)
     assert 5 <= time.now < 6
-    assert len(listener.failed) == 4
+    assert len(listener.failed) == 1  # The store is stopped, so it is not opened again.
 
 
 def test_range_fails_if_gc_passes_end_ts_during_the_wait(

@@ -68,6 +68,8 @@ def test_only_the_known_transactions_are_bypassed(cluster: Cluster) -> None:
         check(cluster, START_TS + 1)
 
 
-def test_few_locks_of_a_later_commit_are_listed(cluster: Cluster) -> None:
+def test_one_entry_stands_for_the_locks_of_a_later_commit(cluster: Cluster) -> None:
     cluster.commit(b"primary", START_TS, END_TS + 1, b"v")
-    assert [lock.commit_ts for lock in check(cluster)] == [END_TS + 1] * 32
+    assert check(cluster) == [
+        DecidedLock(b"key0", b"primary", START_TS, END_TS + 1, count=100, last_key=b"key99")
+    ]

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
@@ -158,8 +157,7 @@ def test_many_locks_between_two_records(tmp_path: Path) -> None:
     with Source(SourceOptions(tmp_path / "store")) as source:
         emitted, _, locks = scan(source, 0, 30)
     assert emitted == [*((b"k%05d" % n, 20) for n in range(5000)), (b"primary", 20)]
-    assert len(locks) == 5000
-    assert locks[0] == replace(locks[-1], key=b"k00000")
+    assert locks == [DecidedLock(b"k00000", b"primary", 10, 20, count=5000, last_key=b"k04999")]
 
 
 def test_a_corrupt_record_of_the_primary_is_corruption(tmp_path: Path) -> None:

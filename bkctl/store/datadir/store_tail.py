@@ -1,0 +1,146 @@
+"""Follow what is written to a store after a snapshot, without opening the store again.
+
+Only the bytes that RocksDB has appended to its WAL since the last look are read. No file stays open
+in between, so nothing is kept from being deleted. The result is a hint about when a new snapshot is
+worth its cost; no data of a backup comes from here.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from bkctl.codec.log import (
+    BLOCK_SIZE,
+    FIRST,
+    FULL,
+    HEADER_SIZE,
+    LAST,
+    SET_COMPRESSION,
+    BrokenLogError,
+    read_part,
+)
+from bkctl.errors import BkctlError
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.open_and_link import is_open
+
+_WAL_NAME = re.compile(r"\d+\.log")
+
+_File = tuple[str, int, int]
+"""A file's path, size and modification time in nanoseconds."""
+
+
+class StoreMark(Struct, frozen=True):
+    """The state of a store's files at one moment, from their metadata.
+
+    `wals` are the WAL files, oldest first. `others` are the MANIFEST and the Raft log's files.
+    """
+
+    is_running: bool = False
+    wals: tuple[_File, ...] = ()
+    others: frozenset[_File] = frozenset()
+
+
+def mark_store(layout: StoreLayout, raft_dir: Path | None) -> StoreMark:
+    """Return the current state of a store's files; `raft_dir` is set if it is not the default."""
+    wals: list[_File] = []
+    others: list[_File] = []
+    for folder in {layout.db_dir, layout.wal_dir, layout.configured_wal_dir or layout.wal_dir}:
+        for file in _files(folder, lambda name: name.endswith(".log") or name[:9] == "MANIFEST-"):
+            (wals if _WAL_NAME.fullmatch(os.path.basename(file[0])) else others).append(file)
+    data_dir = layout.db_dir.parent if layout.db_dir.name == "db" else layout.db_dir
+    for folder in (raft_dir,) if raft_dir else (data_dir / "raft-engine", data_dir / "raft"):
+        others += _files(folder, lambda name: name.endswith((".raftlog", ".log")))
+    wals.sort(key=_number)
+    return StoreMark(is_open(layout.db_dir), tuple(wals), frozenset(others))
+
+
+def read_appended(
+    layout: StoreLayout,
+    since: StoreMark,
+    now: StoreMark,
+    most: float,
+    take: Callable[[bytes], None],
+) -> tuple[StoreMark, bool]:
+    """Pass each write batch that was appended to the WAL between two marks to `take`.
+
+    Return the mark from which to continue, and whether those were all batches. They are not if the
+    WAL was deleted meanwhile, cannot be followed, or has grown by more than `most` bytes.
+    """
+    if since.wals == now.wals:
+        return now, True
+    if not since.wals or layout.recycles_wal:
+        return now, False
+    first_path, first_offset, _ = since.wals[-1]
+    files = [file for file in now.wals if _number(file) >= _number(since.wals[-1])]
+    starts = [first_offset if path == first_path else 0 for path, _, _ in files]
+    if not files or sum(size for _, size, _ in files) - sum(starts) > most:
+        return now, False
+    end = 0
+    try:
+        for file, start in zip(files, starts, strict=True):
+            end = _read_from(layout, file, start, take)
+    except (BkctlError, BrokenLogError):
+        return now, False  # A new snapshot reports the problem, if it is one.
+    path, _, modified = files[-1]
+    after = StoreMark(now.is_running, (*now.wals[:-1], (path, end, modified)), now.others)
+    return after, files[0][0] == first_path and files[0][1] >= first_offset
+
+
+def _read_from(layout: StoreLayout, file: _File, start: int, take: Callable[[bytes], None]) -> int:
+    """Pass the batches from offset `start` of a WAL file to `take`; return where they end."""
+    path, size = Path(file[0]), file[1]
+    if size <= start:
+        return size
+    with FileReader(path) if layout.at_rest is None else layout.at_rest.open(path) as reader:
+        if reader.read_at(HEADER_SIZE - 1, 1) == bytes([SET_COMPRESSION]):
+            raise BrokenLogError(0, "the records are compressed")
+        try:
+            for batch, end in _batches(reader, _number(file), start, size):
+                take(batch)
+                start = end
+        except BrokenLogError as e:
+            if not e.is_cut:  # Otherwise RocksDB is still writing the record.
+                raise
+    return start
+
+
+def _batches(reader: FileReader, number: int, start: int, size: int) -> Iterator[tuple[bytes, int]]:
+    """Yield each batch from offset `start` of a WAL, with its end; raise BrokenLogError."""
+    parts: list[bytes] = []
+    for offset in range(start - start % BLOCK_SIZE, size, BLOCK_SIZE):
+        block, pos = reader.read_at(offset, min(BLOCK_SIZE, size - offset)), max(0, start - offset)
+        while pos < len(block) and BLOCK_SIZE - pos >= HEADER_SIZE:
+            kind, payload, pos = read_part(block, pos, number) or (0, b"", len(block))
+            if kind > LAST:
+                continue
+            if not kind or (kind in (FULL, FIRST)) == bool(parts):
+                raise BrokenLogError(offset + pos, "a record fragment is out of place")
+            parts.append(payload)
+            if kind in (FULL, LAST):
+                yield b"".join(parts), offset + pos
+                parts = []
+
+
+def _number(file: _File) -> int:
+    return int(os.path.basename(file[0]).removesuffix(".log"))
+
+
+def _files(folder: Path, is_wanted: Callable[[str], bool]) -> list[_File]:
+    found: list[_File] = []
+    try:
+        names = os.listdir(folder)
+    except OSError:
+        return found  # A new snapshot reports a directory that has become unreadable.
+    for name in filter(is_wanted, names):
+        try:
+            status = os.stat(path := os.path.join(folder, name))
+        except OSError:
+            continue  # It was deleted just now.
+        found.append((path, status.st_size, status.st_mtime_ns))
+    return found
