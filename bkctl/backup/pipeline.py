@@ -73,6 +73,7 @@ from bkctl.backup.plan.damaged_store import (
 )
 from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.renewal import have_released, require_gc_held
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import fallback_safe_point
@@ -151,12 +152,16 @@ def _take_backup(
         RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
         _open_repository(request, opened.stores, context) as (storage, lock),
     ):
+        # The wait for the repository lock can be long.
+        is_renewed = have_released(opened.stores) and opened.renew()
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         requested_scope = _with_named_keys(request, opened, store_id, context)
         scope = requested_scope.checked_of(ident.api_version, opened.stores.path)
         found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
         # Inspect the final store snapshot, so that the findings apply to the data that is read.
         job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
+        if is_renewed:
+            require_gc_held(job, job.stores)
         if request.tables is not None:
             job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
         found, lost = find_corruption_losses(job, found)

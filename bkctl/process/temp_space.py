@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import resource
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bkctl.errors import TempSpaceError
@@ -15,6 +16,22 @@ OWNER = "owner"
 
 _MIB = 1 << 20
 _ADVICE = "free some space, or set --work-dir to a directory on a larger volume"
+
+
+Objection = Callable[[Path, int], str]
+"""A function that says why a number of bytes must not be written to a directory, or returns ""."""
+
+_objections: list[Objection] = []
+
+
+@contextlib.contextmanager
+def objecting(objection: Objection) -> Iterator[None]:
+    """Make `require_temp_space` consult `objection` during the block."""
+    _objections.append(objection)
+    try:
+        yield
+    finally:
+        _objections.remove(objection)
 
 
 def require_temp_space(
@@ -41,6 +58,9 @@ def require_temp_space(
             f"{need}, but {work_dir_of(directory) or directory} has {free // _MIB} MiB free; "
             f"{_ADVICE}"
         )
+    for objection in tuple(_objections):
+        if reason := objection(directory, needed):
+            raise TempSpaceError(f"{need}, but {reason}; set --work-dir to another volume")
 
 
 def ran_out_of_space(place: Path, error: OSError) -> TempSpaceError:

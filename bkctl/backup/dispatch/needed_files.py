@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, LowSpaceError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key, versioned_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from bkctl.cluster.open_store import OpenStore
     from bkctl.regions.plan import BackupRange
 
+TRANSACTION_DATA = ("write", "default")
+
 _UPDATE_SECONDS, _STOPPED_UPDATE_SECONDS = 0.1, 5.0
 # Updates take at most the inverse of this as their share of the time.
 _REST_RATIO = 50
@@ -27,32 +29,36 @@ _REST_RATIO = 50
 _MOST_LOCKS = 100_000
 
 
-class NeededFiles:
+class UnfinishedRanges:
     """Tracks the unfinished ranges of a run on the snapshots `sources`, by store index."""
 
     def __init__(
         self,
         sources: Sequence[OpenStore],
-        task: BackupTask,
         ranges: Collection[BackupRange],
+        families: tuple[str, ...] = TRANSACTION_DATA,
         *,
+        resolves_at: int | None = None,
+        outputs: tuple[Path, ...] = (),
         keeps_all: bool = False,
     ) -> None:
-        """Start with all of `ranges` unfinished.
+        """Start with all of `ranges` unfinished, which are read in the column families `families`.
 
-        With `keeps_all`, the snapshots will be read at other keys later, and are only watched.
+        - `resolves_at`: the timestamp of the read, if it looks up the primary keys of locks.
+        - `outputs`: the local directories that the run writes to.
+        - `keeps_all`: whether the snapshots are read at other keys later, and are only watched.
         """
         self._sources, self._keeps_all = sources, keeps_all
-        self._families = (task.family,) if task.is_raw else ("write", "default")
-        self._outputs = _local_outputs(task)
+        self._families = families
+        self._outputs = outputs
         self._left = [_keys(r for r in ranges if r.view == view) for view in range(len(sources))]
         self._ended: list[BackupRange] = []
         self._primaries: list[tuple[int, KeyRange, KeyRange]] = []
         self._releases: dict[int, Release] = {}
         self._update_at = 0.0
         self._is_live = any(source.is_live for source in sources)
-        if task.decides_locks and not task.is_raw and self._is_live and not keeps_all:
-            self._primaries = list(self._find_primaries(task.end_ts))
+        if resolves_at is not None and self._is_live and not keeps_all:
+            self._primaries = list(self._find_primaries(resolves_at))
 
     def _find_primaries(self, end_ts: int) -> Iterator[tuple[int, KeyRange, KeyRange]]:
         """Yield each blocking transaction's store index, locked keys and primary key's versions.
@@ -64,7 +70,7 @@ class NeededFiles:
                 continue
             found: dict[bytes, KeyRange] = {}
             locks = source.records("lock", left.ranges[0].start_key, left.ranges[-1].end_key)
-            with contextlib.suppress(CorruptionError):  # The scan reports it with the range.
+            with contextlib.suppress(CorruptionError, LowSpaceError):  # The scan reports these.
                 for key, value in islice(locks, _MOST_LOCKS):
                     if (lock := parse_lock(value)).blocks(decode_data_key(key), end_ts):
                         first = found[lock.primary].start_key if lock.primary in found else key
@@ -105,13 +111,27 @@ class NeededFiles:
         self._update_at = now + max(least, (now - started_at) * _REST_RATIO)
 
 
+class NeededFiles(UnfinishedRanges):
+    """Tracks the unfinished ranges of a backup or an export with the workers' settings `task`."""
+
+    def __init__(
+        self,
+        sources: Sequence[OpenStore],
+        task: BackupTask,
+        ranges: Collection[BackupRange],
+        *,
+        keeps_all: bool = False,
+    ) -> None:
+        storage = task.storage
+        super().__init__(
+            sources,
+            ranges,
+            (task.family,) if task.is_raw else TRANSACTION_DATA,
+            resolves_at=task.end_ts if task.decides_locks and not task.is_raw else None,
+            outputs=(Path(storage.path) / task.name,) if storage.scheme == "local" else (),
+            keeps_all=keeps_all,
+        )
+
+
 def _keys(ranges: Iterable[BackupRange]) -> KeySet:
     return KeySet.of(KeyRange(brange.data_start_key, brange.data_end_key) for brange in ranges)
-
-
-def _local_outputs(task: BackupTask) -> tuple[Path, ...]:
-    if task.storage.scheme != "local":
-        return (task.staging,)
-    destination = Path(task.storage.path) / task.name
-    is_inside = task.staging.is_relative_to(destination)
-    return (destination,) if is_inside else (destination, task.staging)

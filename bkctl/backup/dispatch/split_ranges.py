@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, LowSpaceError, StorageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange, to_raw_key
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
@@ -98,7 +98,7 @@ def _sections(file: LiveFile, db_dir: Path, count: int) -> list[LiveFile]:
             blocks = [len(table) * number // count for number in range(1, count)]
             keys = [file.smallest_key, *map(table.first_key, blocks)]
             offsets = [0, *map(table.offset_of, blocks), file.size]
-    except (UnreadableError, CorruptionError, StorageError):
+    except (UnreadableError, CorruptionError, LowSpaceError, StorageError):
         return [file]  # This affects only the balance; the scan reads the file and reports errors.
     return [
         replace(file, smallest_key=key, size=stop - start)

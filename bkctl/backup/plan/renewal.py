@@ -19,6 +19,7 @@ from bkctl.backup.plan.gc_passed import has_accepted_gc
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.errors import LowSpaceError, UsageError
 from bkctl.process.events import Routine
+from bkctl.store.snapshot.space_guard import Needs
 
 if TYPE_CHECKING:
     from bkctl.backup.model.context import Job
@@ -88,6 +89,11 @@ def continue_after_release(
             break
         result, has_progressed = joined(result, retried, others), bool(retried.done)
     return result
+
+
+def have_released(stores: Stores) -> bool:
+    """Return whether a snapshot that no run has started to read has released its files."""
+    return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
 
 
 def _given_up(failures: list[RangeFailure], message: str) -> list[RangeFailure]:

@@ -13,6 +13,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.dispatch.needed_files import UnfinishedRanges
 from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.model.context import Job
 from bkctl.backup.model.request import BackupRequest
@@ -76,6 +77,7 @@ class StoreSnapshots:
             is_final = stores.is_final and (request.cluster is None or request.cluster.is_stopped())
             self._routes = Routes.of(self._ranges)
             self._decider = LockDecider(lambda: self._databases, self._home if is_final else None)
+            UnfinishedRanges(stores.sources, self._ranges, resolves_at=self._end_ts).update()
             stores.rest()
             self._stack = stack.pop_all()
 

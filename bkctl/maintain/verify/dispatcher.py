@@ -5,8 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
+from bkctl.cluster.open_store import OpenStore
 from bkctl.codec.memcomparable import encode
-from bkctl.maintain.verify.messages import CheckJob, JobAdvanced, JobResult, JobStarted, VerifyJob
+from bkctl.maintain.verify.messages import (
+    CheckJob,
+    CompareJob,
+    JobAdvanced,
+    JobResult,
+    JobStarted,
+    VerifyJob,
+)
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
@@ -34,12 +45,41 @@ class JobRunner(Protocol):
         """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
+class StoreReads:
+    """The key range that each comparison reads, by job number, and the unfinished ones."""
+
+    def __init__(
+        self,
+        sources: Sequence[OpenStore],
+        jobs: Sequence[CompareJob],
+        store_indexes: Sequence[int],
+        is_raw: bool,
+    ) -> None:
+        self.ranges = [
+            replace(as_range(job, is_raw), view=store_indexes[job.number]) for job in jobs
+        ]
+        raw_families = {job.snapshot.family for job in jobs if job.snapshot.is_raw}
+        self.needed = UnfinishedRanges(
+            sources,
+            self.ranges,
+            tuple(raw_families) or TRANSACTION_DATA,
+            # The ranges of different column families overlap.
+            keeps_all=len(raw_families) > 1,
+        )
+
+
 class VerifyRun:
     """Runs a list of verification jobs and collects one result per job."""
 
     def __init__(
-        self, pool: JobRunner, jobs: Sequence[VerifyJob], is_raw: bool, listener: Listener
+        self,
+        pool: JobRunner,
+        jobs: Sequence[VerifyJob],
+        is_raw: bool,
+        listener: Listener,
+        reads: StoreReads | None = None,
     ) -> None:
+        self._reads = reads
         self._pool, self._jobs, self._is_raw = pool, jobs, is_raw
         self._listener = listener
         self._results: dict[int, JobResult] = {}
@@ -55,6 +95,8 @@ class VerifyRun:
             for job in self._jobs:
                 self._pool.submit(job)
             while self._pool.busy:
+                if self._reads is not None:
+                    self._reads.needed.poll()
                 for event in self._pool.wait(_POLL_SECONDS):
                     self._handle(event)
         finally:
@@ -81,6 +123,8 @@ class VerifyRun:
 
     def _end(self, worker: int, job: VerifyJob, result: JobResult) -> None:
         self._results[job.number] = result
+        if self._reads is not None:
+            self._reads.needed.end(self._reads.ranges[job.number])
         if result.error:
             self._report_failure(worker, job, "other", result.error)
         elif result.findings:

@@ -29,7 +29,7 @@ from bkctl.maintain.compare.comparison_plan import (
     plan_comparison,
 )
 from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
-from bkctl.maintain.verify.dispatcher import VerifyRun
+from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.messages import CheckJob, CompareJob, JobResult, VerifyJob
 from bkctl.maintain.verify.remote import RemoteComparisons
@@ -420,7 +420,7 @@ class Verifier:
     ) -> tuple[Differences, list[JobResult]]:
         chain, why_alone = self._chain(backup_dir.name, meta, against)
         with open_against(against, meta) as stores:
-            jobs: list[VerifyJob] = []
+            jobs: list[CompareJob] = []
             store_indexes: list[int] = []
             not_compared: list[JobResult] = []
             for part in plan_comparison(stores, against, backup_dir, meta, description, chain):
@@ -441,13 +441,14 @@ class Verifier:
                         self._cipher,
                     )
                 )
+            reads = StoreReads(stores.sources, jobs, store_indexes, _has_plain_keys(meta))
             if against.remote is None:
                 # A worker keeps one store open, so run the jobs store by store.
                 by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
-                results = self._run(by_store, meta, listener)
+                results = self._run(by_store, meta, listener, reads)
             else:
                 hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
-                results = VerifyRun(hosts, jobs, _has_plain_keys(meta), listener).run()
+                results = VerifyRun(hosts, jobs, _has_plain_keys(meta), listener, reads).run()
             results += not_compared
         found = add_up(Count(result.differing, result.differences) for result in results)
         if chain is None:
@@ -471,12 +472,16 @@ class Verifier:
             return None, str(e)
 
     def _run(
-        self, jobs: Sequence[VerifyJob], meta: BackupMeta, listener: Listener
+        self,
+        jobs: Sequence[VerifyJob],
+        meta: BackupMeta,
+        listener: Listener,
+        reads: StoreReads | None = None,
     ) -> list[JobResult]:
         if not jobs:
             return []
         self._pool.adjust_with(max(1, min(self._jobs, len(jobs))))
-        return VerifyRun(self._pool, jobs, _has_plain_keys(meta), listener).run()
+        return VerifyRun(self._pool, jobs, _has_plain_keys(meta), listener, reads).run()
 
 
 def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:

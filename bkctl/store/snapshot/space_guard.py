@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.temp_space import mebibytes
+from bkctl.process.temp_space import OWNER, mebibytes, objecting
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.released_files import mark_guarded, mark_released
@@ -49,7 +49,7 @@ class Needs(Struct, frozen=True):
     - `families`: the column families that are read in `spans`.
     - `spans`: sorted, disjoint ranges [start, end) of data keys.
     - `whole_families`: the column families that are read at any key.
-    - `outputs`: the local directories in which the command's files grow.
+    - `outputs`: the local directories in which files grow, besides the temporary ones.
     - `is_everything`: whether every file is needed, whatever the other fields say.
     """
 
@@ -74,6 +74,30 @@ class Release(Struct, frozen=True):
 
     reason: str
     is_renewable: bool
+
+
+@contextlib.contextmanager
+def sparing_volume(db_dir: Path) -> Iterator[None]:
+    """Refuse temporary files in the block that would endanger a TiKV that runs on `db_dir`."""
+
+    def objection(directory: Path, needed: int) -> str:
+        if directory.stat().st_dev != db_dir.stat().st_dev or not is_open(db_dir):
+            return ""
+        volume = Volume.of(db_dir, read_tikv_config(db_dir, []))
+        free = volume.free()
+        if not volume.capacity or not volume.is_endangered(max(0, free - needed), 0, needed):
+            return ""
+        return f"{directory} is on the store's volume, which {_describe(volume, free)}"
+
+    with objecting(objection):
+        yield
+
+
+def _describe(volume: Volume, free: int) -> str:
+    return (
+        f"has only {mebibytes(free)} free, and TiKV rejects writes below "
+        f"{mebibytes(volume.reserve)}"
+    )
 
 
 class SpaceGuard:
@@ -191,16 +215,16 @@ class SpaceGuard:
         free, written = volume.free(), {}
         if volume.limits_writing(free):
             outputs = () if self._needs is None else self._needs.outputs
-            written = {each: _size_on(device, each) for each in (self._snapshot.folder, *outputs)}
+            work_dir = self._snapshot.folder.parent
+            temporary = (each.parent for each in work_dir.glob(f"bkctl-*/{OWNER}"))
+            written = {each: _size_on(device, each) for each in (*temporary, *outputs)}
         if not volume.capacity or not volume.is_endangered(free, deleted, sum(written.values())):
             return None
-        state = (
-            f"{self._snapshot.source}: the store's volume has only {mebibytes(free)} free, and "
-            f"TiKV rejects writes below {mebibytes(volume.reserve)}"
-        )
-        if not volume.is_endangered(free + deleted, 0, sum(written.values())):
+        state = f"{self._snapshot.source}: the store's volume {_describe(volume, free)}"
+        if deleted >= sum(written.values()):
             return Release(
-                f"{state}, so bkctl released {mebibytes(deleted)} of files that TiKV had deleted",
+                f"{state}, so bkctl released {mebibytes(deleted)} of files that TiKV had deleted "
+                "(more free space avoids this)",
                 is_renewable=True,
             )
         largest = max(written, key=written.__getitem__)
