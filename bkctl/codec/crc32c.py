@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from fastcrc.crc32 import iscsi
 
-_MASK_DELTA = 0xA282EAD8
+MASK_DELTA = 0xA282EAD8
 _U32 = 0xFFFFFFFF
 
 
@@ -22,7 +22,7 @@ def masked_crc32c(content: bytes | memoryview) -> int:
     RocksDB "masks" a CRC by rotating its bits and adding a constant.
     """
     crc = iscsi(content)
-    return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _U32
+    return ((crc >> 15 | crc << 17) + MASK_DELTA) & _U32
 
 
 def stored_crc32c(content: bytes | memoryview) -> bytes:

@@ -76,28 +76,36 @@ def split_into_blocks(content: bytes) -> Iterator[bytes]:
         yield content[start : start + BLOCK_SIZE]
 
 
-def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[bytes]:
+def read_blocks(
+    read_at: Callable[[int, int], bytes], size: int, offset: int = 0
+) -> Iterator[bytes]:
     """Read the first `size` bytes of a RocksDB WAL or MANIFEST file, and yield its 32 KiB blocks.
 
-    `read_at(offset, length)` reads from the file. Only a few blocks are in memory at a time.
+    `read_at(offset, length)` reads from the file. The first block is the one that holds `offset`.
+    Only a few blocks are in memory at a time.
     """
-    for start in range(0, size, _CHUNK):
+    for start in range(offset - offset % BLOCK_SIZE, size, _CHUNK):
         chunk = read_at(start, min(_CHUNK, size - start))
         yield from split_into_blocks(chunk)
         if len(chunk) < min(_CHUNK, size - start):
             return
 
 
-def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[LogRecord]:
+def read_log(
+    blocks: Iterable[bytes], number: int | None = None, offset: int = 0
+) -> Iterator[LogRecord]:
     """Yield the records of a RocksDB WAL or MANIFEST file, verifying their checksums.
 
     Every block except the last must have BLOCK_SIZE bytes. `number` is the file number of a WAL, or
-    None for a MANIFEST. Raises BrokenLogError at a corrupt or truncated record.
+    None for a MANIFEST. To continue after a record, pass its end as `offset`, and the blocks from
+    the one that holds this offset. Raises BrokenLogError at a corrupt or truncated record.
     """
     parts: list[bytes] = []
-    begin = end = 0
-    for kind, payload, end in _parts(blocks, number):
-        if kind > LAST:
+    begin = end = offset
+    for kind, payload, end in _parts(blocks, number, offset):
+        if kind == FULL and not parts:
+            yield LogRecord(FULL, payload, end)
+        elif kind > LAST:
             yield LogRecord(kind, payload, begin if parts else end)
         elif (kind in (FULL, FIRST)) == bool(parts):
             raise BrokenLogError(
@@ -106,7 +114,7 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
             )
         else:
             parts.append(payload)
-            if kind in (FULL, LAST):
+            if kind == LAST:
                 yield LogRecord(FULL, b"".join(parts), end)
                 parts = []
         begin = begin if parts else end
@@ -114,15 +122,17 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
         raise BrokenLogError(end, "the end of a record is missing", is_cut=True)
 
 
-def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, bytes, int]]:
+def _parts(
+    blocks: Iterable[bytes], number: int | None, offset: int
+) -> Iterator[tuple[int, bytes, int]]:
     """Yield the type, payload and end offset of each record fragment in a WAL or MANIFEST file.
 
     RocksDB splits a record into fragments if it does not fit in one 32 KiB block of the file.
     `number` is the WAL's file number, or None for a MANIFEST.
     """
-    start, rest = 0, iter(blocks)
+    pos, rest = offset % BLOCK_SIZE, iter(blocks)
+    start = offset - pos
     for block in rest:
-        pos = 0
         while pos < len(block) and BLOCK_SIZE - pos >= HEADER_SIZE:
             try:
                 part = read_part(block, pos, number)
@@ -137,7 +147,7 @@ def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, b
                 return
             kind, payload, pos = part
             yield kind, payload, start + pos
-        start += len(block)
+        start, pos = start + len(block), 0
 
 
 def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, int] | None:
@@ -182,17 +192,19 @@ def read_records(
         for record in read_log(blocks):
             yield record.payload
     except BrokenLogError as e:
-        if not e.is_cut:
-            raise CorruptionError(
-                f"{path}: the MANIFEST is corrupt: {e} at offset {e.offset}"
-            ) from None
-        if torn_tail_ok:
-            return
-        raise TornTailError(
-            f"{path}: ends in the middle of a record at offset {e.offset}. This MANIFEST file was "
-            "truncated, or the machine lost power while writing it. To drop the incomplete "
-            "record as TiKV would, use --recovery point-in-time"
-        ) from None
+        if not (e.is_cut and torn_tail_ok):
+            raise manifest_error(path, e) from None
+
+
+def manifest_error(path: Path, error: BrokenLogError) -> CorruptionError:
+    """Return the error for an unreadable record of a MANIFEST; TornTailError if it is truncated."""
+    if not error.is_cut:
+        return CorruptionError(f"{path}: the MANIFEST is corrupt: {error} at offset {error.offset}")
+    return TornTailError(
+        f"{path}: ends in the middle of a record at offset {error.offset}. This MANIFEST file was "
+        "truncated, or the machine lost power while writing it. To drop the incomplete "
+        "record as TiKV would, use --recovery point-in-time"
+    )
 
 
 class Beginning(Enum):

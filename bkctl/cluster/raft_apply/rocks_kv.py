@@ -35,7 +35,6 @@ from bkctl.store.db.rocksdb_options import rocksdb_options
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import Tables
-from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20
@@ -58,7 +57,6 @@ class RocksKv:
         """
         self._db_dir, self._source = db_dir, source
         is_direct = begin_reading(db_dir).policy.is_direct
-        mark_blob_indexes(db_dir, source)
         try:
             self.families = tuple(Rdict.list_cf(str(db_dir)))
             families = {name: _options(is_direct=is_direct) for name in self.families}

@@ -29,8 +29,6 @@ from bkctl.store.db.database import Database
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import FLUSH_BUFFER, flush_logs_in_process
-from bkctl.store.titan.log_entries import with_marked_indexes
-from bkctl.store.titan.manifest import FOLDER
 
 _HEADER_SIZE = 12
 _DELETE, _PUT = 0, 1
@@ -67,15 +65,11 @@ def _replay_encrypted(view: StoreSnapshot, logs: list[Path]) -> Database:
     db_dir, source = view.db_dir, view.source
     files = SnapshotFiles(db_dir)
     writer = EncryptedWriter(db_dir, files.keys, files.keys[OWN].cipher, view.state, view.manifest)
-    has_blobs = (db_dir / FOLDER).is_dir()
-
-    def replayable(log: Path) -> Iterator[bytes]:
-        for batch in _batches(view, log):
-            yield (with_marked_indexes(batch) if has_blobs else None) or batch
-
     replayed = [
         writer.replay(piece, lambda folder: flush_logs_in_process(folder, source))
-        for piece in log_pieces(((int(log.stem), replayable(log)) for log in logs), _CHUNK_BYTES)
+        for piece in log_pieces(
+            ((int(log.stem), _batches(view, log)) for log in logs), _CHUNK_BYTES
+        )
     ]
     if logs:
         last_sequence = max([view.state.last_sequence, *(last for _, last in replayed)])

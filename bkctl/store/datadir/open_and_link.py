@@ -9,7 +9,7 @@ import os
 import re
 import resource
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -128,15 +128,6 @@ def link_open(link: Path, descriptor: int, original: Path) -> None:
         raise
 
 
-def unknown_files(db_dir: Path, known: Collection[int]) -> tuple[Path, ...]:
-    """Return the paths of the store's SST files whose numbers are not in `known`."""
-    return tuple(
-        db_dir / name
-        for name in sorted(os.listdir(db_dir))
-        if (match := re.fullmatch(r"(\d+)\.sst", name)) and int(match.group(1)) not in known
-    )
-
-
 def is_open(db_dir: Path) -> bool:
     """Return whether a process holds RocksDB's LOCK file, without taking the lock."""
     try:
@@ -177,9 +168,3 @@ def allow_descriptors(count: int, source: Path, kind_of_files: str) -> None:
             f"{soft if hard == resource.RLIM_INFINITY else hard}; raise the limit to at least "
             f"{needed} (ulimit -n, or LimitNOFILE for systemd) and try again"
         )
-
-
-def copy_prefix(descriptor: int, target: Path, size: int, pread: Pread = os.pread) -> None:
-    """Copy the first `size` bytes of an open file to a new one, reading with `pread`."""
-    with target.open("xb") as out:
-        out.writelines(read_file_chunks(descriptor, size, pread=pread))

@@ -3,18 +3,7 @@
 RocksDB treats a truncated MANIFEST as complete, and silently shows an older state with less data.
 Every record is therefore checked here before RocksDB opens the database.
 
-The file is a log (`bkctl.codec.log`) whose records are version edits, sequences of (varint tag,
-fields):
-
-    1 comparator str     2 log number     3 next file number    4 last sequence
-    5 cursor (level, str)  6 deleted file (level, number)       9 previous log   10 min log to keep
-    7, 100, 102, 103 new file: level, number, [path id: 102], size, smallest str, largest str,
-        [smallest and largest sequence: from 100], [103: (tag, str)* until tag 1]
-        in 103, tag 3 is the min log to keep (8, LE), which RocksDB 6.29 records nowhere else
-    200 column family id   201 family added str   202 family dropped   203 max family id
-    300 records left in an atomic group          8192 and up: str, may be ignored, of these:
-    8196, 8199 (in a str) a log: number, [2, synced size], 1
-    8197, 8200 (in a str) no more logs before: number
+The file is a log (`bkctl.codec.log`) whose records are version edits (`version_edit`).
 """
 
 from __future__ import annotations
@@ -27,8 +16,19 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from bkctl.codec.log import read_records, split_into_blocks
-from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.store.format.version_edit import (
+    FAMILY_ID,
+    GROUP_LEFT,
+    LAST_SEQUENCE,
+    LOG_NUMBER,
+    MAX_FAMILY,
+    MIN_LOG_TO_KEEP,
+    NEXT_FILE,
+    VersionEdit,
+    decode_edit,
+    decode_file,
+)
 from bkctl.store.format.version_state import FAMILY, Edits, Span
 
 # A MANIFEST also implies which WAL files must exist, and with which write they start.
@@ -42,9 +42,6 @@ from bkctl.store.format.version_state import FAMILY, Edits, Span
 #
 # A number assigned before the MANIFEST was started may be any of these. A WAL with a later number
 # did exist, and must exist until a later edit releases it.
-
-LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
-"""Tags of a version edit's numbers."""
 
 
 class LogHistory(Struct, frozen=True):
@@ -112,13 +109,6 @@ class HistoryBuilder:
 
 MAX_BYTES = 2 << 30
 """The largest MANIFEST accepted; RocksDB starts a new one at 1 GiB, TiKV at 128 or 256 MiB."""
-_SAFE_IGNORE = 1 << 13
-_WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
-_VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
-_NEW_FILE_TAGS = {7, 100, 102, 103}
-_END_OF_FILE_FIELDS, _FILE_MIN_LOG, _FILE_PATH_ID = 1, 3, 65
-# The bit that marks a field of a new file that readers must understand.
-_FILE_FIELD_REQUIRED = 1 << 6
 
 
 class LiveFile(Struct, frozen=True):
@@ -186,6 +176,7 @@ class ManifestState(Struct, frozen=True):
     - `log_history`: the facts from which missing WAL files are detected.
     - `family_logs`: the ID, name and oldest needed WAL file of each column family.
     - `edits`: the history of version edits, from which an incremental backup detects changes.
+    - `next_file`: a number above that of every file that the database has ever had.
     """
 
     live_files: tuple[LiveFile, ...]
@@ -198,6 +189,7 @@ class ManifestState(Struct, frozen=True):
     log_history: LogHistory = LogHistory()
     family_logs: tuple[ColumnFamily, ...] = ()
     edits: Edits = field(default_factory=Edits)
+    next_file: int = 0
 
 
 def read_manifest(
@@ -209,7 +201,7 @@ def read_manifest(
     TornTailError for a truncated final record, unless `torn_tail_ok` is set. Raise SourceError for
     a record that has a valid checksum but an unsupported field.
     """
-    builder = _StateBuilder()
+    builder = VersionSet()
     blocks = split_into_blocks(content) if isinstance(content, bytes) else content
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
@@ -219,98 +211,148 @@ def read_manifest(
     return builder.state()
 
 
-class _Family(Struct):
+class FamilyVersion(Struct):
+    """A column family with the encoded MANIFEST entry of each live file, by file number."""
+
     name: str
-    log_number: int = 0
-    files: dict[int, LiveFile] = field(default_factory=dict)
+    comparator: bytes | None = None
+    log_number: int | None = None
+    files: dict[int, bytes] = field(default_factory=dict)
 
 
-class _StateBuilder:
-    """Builds a ManifestState by applying version edits in order."""
+class VersionSet:
+    """Follows a database's state through the version edits of its MANIFEST.
+
+    - `families`: the column families by ID.
+    - `counters`: the highest NEXT_FILE, LAST_SEQUENCE and MAX_FAMILY, where any edit has them.
+    """
 
     def __init__(self) -> None:
-        self._families = {0: _Family("default")}
-        self._last_sequence = 0
+        self.families = {0: FamilyVersion("default")}
+        self.counters: dict[int, int] = {}
         self._min_log_to_keep = 0
-        self._group: list[bytes] = []
+        self._group: list[VersionEdit] = []
         self._known: set[int] = set()
         self._ingested: set[int] = set()
         self._tracked: dict[int, int] = {}
         self._logs = HistoryBuilder()
         self._logs_deleted_before = 0
         self._edits = Edits()
+        self._changed: set[int] | None = None
 
     def apply(self, record: bytes) -> None:
-        edit = _Edit.parse(record)
-        self._edits.add(record, *self._moves(edit))
-        if edit.group_left is not None:
-            # An atomic group takes effect only when its last edit has been read.
-            self._group.append(record)
-            if edit.group_left == 0:
-                group, self._group = self._group, []
-                for member in group:
-                    self._apply(_Edit.parse(member))
+        """Apply the next record of the MANIFEST; raise the errors of `decode_edit`."""
+        edit = decode_edit(record)
+        self._edits.add(record, self._moves(edit))
+        left = edit.numbers.get(GROUP_LEFT)
+        if left is None:
+            self._apply(edit)
             return
-        self._apply(edit)
+        # An atomic group takes effect only when its last edit has been read.
+        self._group.append(edit)
+        if left == 0:
+            group, self._group = self._group, []
+            for member in group:
+                self._apply(member)
 
-    def _moves(self, edit: _Edit) -> tuple[list[Span], list[Span]]:
+    def _moves(self, edit: VersionEdit) -> list[Span]:
         """Return the key ranges of the write CF files that a version edit ingests or drops.
 
-        The result is (ingested ranges, dropped ranges). Both are empty for a flush or a compaction.
+        The result is empty for a flush or a compaction.
         """
-        family = self._families.get(edit.family_id)
-        if family is None or family.name != FAMILY or bool(edit.deleted) == bool(edit.new_files):
-            return [], []
-        if edit.new_files:
-            # Unlike an ingestion, a flush records the number of the next WAL.
-            is_flush = LOG_NUMBER in edit.numbers
-            return [] if is_flush else [(file[3], file[4]) for file in edit.new_files], []
-        gone = [family.files[number] for number in edit.deleted if number in family.files]
-        return [], [(file.smallest_key, file.largest_key) for file in gone]
+        if bool(edit.deleted) == bool(edit.new_files):
+            return []
+        family = self.families.get(edit.numbers.get(FAMILY_ID, 0))
+        # Unlike an ingestion, a flush records the number of the next WAL.
+        if (
+            family is None
+            or family.name != FAMILY
+            or (edit.new_files and LOG_NUMBER in edit.numbers)
+        ):
+            return []
+        gone = (family.files[number] for number in edit.deleted if number in family.files)
+        moved = map(decode_file, (*edit.new_files.values(), *gone))
+        return [(file.smallest_key, file.largest_key) for file in moved]
 
-    def _apply(self, edit: _Edit) -> None:
-        if edit.added_family is not None:
-            self._families[edit.family_id] = _Family(edit.added_family)
-        if edit.dropped:
-            self._families.pop(edit.family_id, None)
-        family = self._families.get(edit.family_id)
-        self._known.update(edit.deleted)
-        self._known.update(new_file[0] for new_file in edit.new_files)
+    def _apply(self, edit: VersionEdit) -> None:
+        numbers = edit.numbers
+        self._change_family(numbers.get(FAMILY_ID, 0), edit)
+        self._known.update(edit.new_files)
         self._ingested.update(edit.single_sequences)
         for number, size in edit.tracked:
             self._tracked[number] = max(size, self._tracked.get(number, 0))
-        self._logs_deleted_before = max(self._logs_deleted_before, edit.logs_before)
-        self._last_sequence = max(self._last_sequence, edit.numbers.get(4, 0))
-        if family is not None:
-            for number in edit.deleted:
-                family.files.pop(number, None)
-            for number, level, size, smallest, largest, sequence in edit.new_files:
-                family.files[number] = LiveFile(
-                    number,
-                    family.name,
-                    level,
-                    size,
-                    smallest,
-                    largest,
-                    sequence,
-                    edit.family_id,
+        if edit.logs_before > self._logs_deleted_before:
+            self._logs_deleted_before = edit.logs_before
+        for tag in (NEXT_FILE, LAST_SEQUENCE, MAX_FAMILY):
+            if numbers.get(tag, -1) > self.counters.get(tag, -1):
+                self.counters[tag] = numbers[tag]
+        if numbers.get(MIN_LOG_TO_KEEP, 0) > self._min_log_to_keep:
+            self._min_log_to_keep = numbers[MIN_LOG_TO_KEEP]
+        last_sequence = self.counters.get(LAST_SEQUENCE, 0)
+        self._logs.add(numbers, last_sequence, is_in_file=edit.is_min_log_in_file)
+
+    def _change_family(self, family_id: int, edit: VersionEdit) -> None:
+        if edit.added_family is not None:
+            self.families[family_id] = FamilyVersion(edit.added_family)
+        family = self.families.get(family_id)
+        if family is None:
+            raise CorruptionError(
+                f"the MANIFEST is corrupt: it changes column family {family_id}, which it does "
+                "not list"
+            )
+        if edit.dropped:
+            del self.families[family_id]
+        for number in edit.deleted:
+            if family.files.pop(number, None) is None:
+                raise CorruptionError(
+                    f"the MANIFEST is corrupt: it deletes {number:06}.sst, which it does not list"
                 )
-            family.log_number = max(family.log_number, edit.numbers.get(LOG_NUMBER, 0))
-        self._min_log_to_keep = max(self._min_log_to_keep, edit.numbers.get(MIN_LOG_TO_KEEP, 0))
-        self._logs.add(edit.numbers, self._last_sequence, is_in_file=edit.is_min_log_in_file)
+        family.files.update(edit.new_files)
+        if self._changed is not None:
+            self._changed.update(edit.deleted, edit.new_files, family.files if edit.dropped else ())
+        if edit.comparator is not None:
+            family.comparator = edit.comparator
+        if LOG_NUMBER in edit.numbers:
+            family.log_number = max(family.log_number or 0, edit.numbers[LOG_NUMBER])
+
+    @property
+    def min_log_number(self) -> int:
+        """The number of the oldest WAL file that may hold unflushed records."""
+        # A fully flushed column family releases WAL files before it records a newer number.
+        named = min((family.log_number or 0 for family in self.families.values()), default=0)
+        return max(named, self._min_log_to_keep)
+
+    def take_changes(self) -> dict[int, LiveFile | None]:
+        """Return the files that have changed since the last call, with None for deleted ones.
+
+        The first call returns all live files. Later calls cost only as much as the changes.
+        """
+        changed, self._changed = self._changed, set()
+        if changed is None:
+            return {file.number: file for file in self._live_files()}
+        found: dict[int, LiveFile | None] = dict.fromkeys(changed)
+        for family_id, family in self.families.items():
+            for number in changed:
+                if (entry := family.files.get(number)) is not None:
+                    found[number] = _live_file(entry, family_id, family.name)
+        return found
+
+    def _live_files(self) -> tuple[LiveFile, ...]:
+        return tuple(
+            _live_file(entry, family_id, family.name)
+            for family_id, family in self.families.items()
+            for entry in family.files.values()
+        )
 
     def state(self) -> ManifestState:
-        # A fully flushed column family releases WAL files before it records a newer number.
-        named = min((family.log_number for family in self._families.values()), default=0)
-        min_log_number = max(named, self._min_log_to_keep)
-        before = max(self._logs_deleted_before, min_log_number)
+        """Return the state after the edits that have been applied."""
+        before = max(self._logs_deleted_before, self.min_log_number)
+        last_sequence = self.counters.get(LAST_SEQUENCE, 0)
         return ManifestState(
-            live_files=tuple(
-                file for family in self._families.values() for file in family.files.values()
-            ),
-            families=tuple(family.name for family in self._families.values()),
-            min_log_number=min_log_number,
-            last_sequence=self._last_sequence,
+            live_files=self._live_files(),
+            families=tuple(family.name for family in self.families.values()),
+            min_log_number=self.min_log_number,
+            last_sequence=last_sequence,
             known_numbers=frozenset(self._known),
             ingested=frozenset(self._ingested),
             tracked_logs=tuple(
@@ -318,118 +360,25 @@ class _StateBuilder:
                 for number, size in sorted(self._tracked.items())
                 if number >= before
             ),
-            log_history=self._logs.history(before, self._last_sequence),
+            log_history=self._logs.history(before, last_sequence),
             family_logs=tuple(
-                ColumnFamily(number, family.name, family.log_number)
-                for number, family in self._families.items()
+                ColumnFamily(number, family.name, family.log_number or 0)
+                for number, family in self.families.items()
             ),
             edits=self._edits,
+            next_file=max(self.counters.get(NEXT_FILE, 0), max(self._known, default=0) + 1),
         )
 
 
-class _Edit(Struct):
-    family_id: int = 0
-    added_family: str | None = None
-    dropped: bool = False
-    group_left: int | None = None
-    numbers: dict[int, int] = field(default_factory=dict)
-    deleted: list[int] = field(default_factory=list)
-    new_files: list[tuple[int, int, int, bytes, bytes, int]] = field(default_factory=list)
-    single_sequences: list[int] = field(default_factory=list)
-    tracked: list[tuple[int, int]] = field(default_factory=list)
-    logs_before: int = 0
-    is_min_log_in_file: bool = False
-
-    @classmethod
-    def parse(cls, record: bytes) -> _Edit:
-        edit, pos = cls(), 0
-        while pos < len(record):
-            tag, pos = decode_uvarint(record, pos)
-            pos = edit._field(record, tag, pos)
-        return edit
-
-    def _field(self, record: bytes, tag: int, pos: int) -> int:
-        if tag in _VARINT_TAGS:
-            value, pos = decode_uvarint(record, pos)
-            if tag == 300:
-                self.group_left = value
-            self.numbers[tag] = value
-        elif tag == 200:
-            self.family_id, pos = decode_uvarint(record, pos)
-        elif tag == 201:
-            name, pos = _string(record, pos)
-            self.added_family = name.decode("utf-8", "replace")
-        elif tag == 202:
-            self.dropped = True
-        elif tag == 5:
-            _, pos = decode_uvarint(record, pos)
-            _, pos = _string(record, pos)
-        elif tag == 6:
-            _, pos = decode_uvarint(record, pos)
-            number, pos = decode_uvarint(record, pos)
-            self.deleted.append(number)
-        elif tag in _NEW_FILE_TAGS:
-            pos = self._new_file(record, tag, pos)
-        elif tag in (_WAL_ADDITION, _WAL_DELETION):
-            pos = self._log_edit(record, tag, pos)
-        elif tag == 1 or tag & _SAFE_IGNORE:
-            content, pos = _string(record, pos)
-            if tag in (_WAL_ADDITION_2, _WAL_DELETION_2):
-                self._log_edit(content, tag, 0)
-        else:
-            raise _unsupported(f"version edit with tag {tag}")
-        return pos
-
-    def _log_edit(self, record: bytes, tag: int, pos: int) -> int:
-        number, pos = decode_uvarint(record, pos)
-        if tag in (_WAL_DELETION, _WAL_DELETION_2):
-            self.logs_before = max(self.logs_before, number)
-            return pos
-        size = 0
-        while (custom := decode_uvarint(record, pos))[0] != 1:
-            if custom[0] != 2:
-                raise _unsupported(f"WAL entry with field {custom[0]}")
-            size, pos = decode_uvarint(record, custom[1])
-        self.tracked.append((number, size))
-        return custom[1]
-
-    def _new_file(self, record: bytes, tag: int, pos: int) -> int:
-        level, pos = decode_uvarint(record, pos)
-        number, pos = decode_uvarint(record, pos)
-        if tag == 102:
-            _, pos = decode_uvarint(record, pos)
-        size, pos = decode_uvarint(record, pos)
-        smallest, pos = _string(record, pos)
-        largest, pos = _string(record, pos)
-        sequence = 0
-        if tag != 7:
-            smallest_sequence, pos = decode_uvarint(record, pos)
-            sequence, pos = decode_uvarint(record, pos)
-            if smallest_sequence == sequence:
-                self.single_sequences.append(sequence)
-        while tag == 103:
-            custom, pos = decode_uvarint(record, pos)
-            if custom == _END_OF_FILE_FIELDS:
-                break
-            if custom & _FILE_FIELD_REQUIRED and custom != _FILE_PATH_ID:
-                raise _unsupported(f"file entry with field {custom}")
-            content, pos = _string(record, pos)
-            if custom == _FILE_MIN_LOG and MIN_LOG_TO_KEEP not in self.numbers:
-                self.numbers[MIN_LOG_TO_KEEP] = int.from_bytes(content, "little")
-                self.is_min_log_in_file = True
-        self.new_files.append((number, level, size, smallest[:-8], largest[:-8], sequence))
-        return pos
-
-
-def _unsupported(what: str) -> SourceError:
-    return SourceError(
-        f"unsupported MANIFEST {what}: bkctl reads the MANIFESTs of RocksDB 6 to 10 without "
-        "RocksDB's own blob files; use a newer bkctl"
+def _live_file(entry: bytes, family_id: int, family: str) -> LiveFile:
+    file = decode_file(entry)
+    return LiveFile(
+        file.number,
+        family,
+        file.level,
+        file.size,
+        file.smallest_key,
+        file.largest_key,
+        file.largest_sequence,
+        family_id,
     )
-
-
-def _string(record: bytes, pos: int) -> tuple[bytes, int]:
-    length, pos = decode_uvarint(record, pos)
-    if pos + length > len(record):
-        raise CorruptionError("the file is corrupt: a version edit in the MANIFEST is truncated")
-    return record[pos : pos + length], pos + length

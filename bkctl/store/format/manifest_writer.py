@@ -1,6 +1,6 @@
-"""Generate a MANIFEST with SST files removed or added, or with only the column families.
+"""Generate a MANIFEST without its history, with SST files removed or added, or with no files.
 
-See `bkctl.store.format.manifest` for the format. Only private copies are ever written.
+See `bkctl.store.format.version_edit` for the format. Only private copies are ever written.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from pathlib import Path
 
 from bkctl.codec.log import read_records, write_records
 from bkctl.codec.varint import encode_uvarint
-from bkctl.store.format.manifest import ColumnFamily, LiveFile, ManifestState
+from bkctl.store.format.manifest import ColumnFamily, LiveFile, ManifestState, VersionSet
+from bkctl.store.format.version_edit import MIN_LOG_TO_KEEP
 
 _FAMILY_ID = encode_uvarint(200)
 _DELETED_FILE = encode_uvarint(6)
@@ -27,6 +28,30 @@ _BYTEWISE = b"leveldb.BytewiseComparator"
 # The internal key trailers (sequence number and type) that sort first and last for a user key.
 _FIRST_TRAILER, _LAST_TRAILER = b"\x01" + b"\xff" * 7, bytes(8)
 _FILES_PER_EDIT = 1024
+
+
+def without_history(versions: VersionSet) -> Iterator[bytes]:
+    """Yield a MANIFEST that has only the current state of `versions`, and tracks no WAL files.
+
+    The entries of the files are kept as they are. A number that the original lacks is left out
+    here too, so that RocksDB still refuses an incomplete MANIFEST.
+    """
+    return write_records(_current_state(versions))
+
+
+def _current_state(versions: VersionSet) -> Iterator[bytes]:
+    for family_id, family in versions.families.items():
+        selected = _FAMILY_ID + encode_uvarint(family_id)
+        comparator = b"" if family.comparator is None else _COMPARATOR + _text(family.comparator)
+        added = _FAMILY_NAME + _text(family.name.encode()) if family_id else b""
+        yield selected + comparator + added
+        entries = list(family.files.values())
+        for first in range(0, len(entries), _FILES_PER_EDIT):
+            yield selected + b"".join(entries[first : first + _FILES_PER_EDIT])
+        if family.log_number is not None:
+            yield selected + _LOG_NUMBER + encode_uvarint(family.log_number)
+    numbers = {MIN_LOG_TO_KEEP: versions.min_log_number, **versions.counters}
+    yield b"".join(encode_uvarint(tag) + encode_uvarint(each) for tag, each in numbers.items())
 
 
 def without_files(

@@ -48,15 +48,16 @@ class Edits(Struct):
     checksums: array[int] = field(default_factory=lambda: array("I"))
     moves: list[Move] = field(default_factory=list)
 
-    def add(self, record: bytes, ingested: Iterable[Span], dropped: Iterable[Span]) -> None:
+    def add(self, record: bytes, moved: Iterable[Span]) -> None:
         """Append the encoded MANIFEST version edit `record` to the history of edits.
 
-        `ingested` and `dropped` hold the key ranges of the SST files that this edit ingested into
-        the database and dropped from it.
+        `moved` holds the key ranges of the SST files that this edit ingested into the database or
+        dropped from it.
         """
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))
-        self.moves += (Move(len(self.checksums), *span) for span in (*ingested, *dropped))
+        for span in moved:
+            self.moves.append(Move(len(self.checksums), *span))
 
 
 Span = tuple[bytes, bytes]

@@ -1,4 +1,4 @@
-"""Check that a store's WAL files are complete and valid, and decide how much of each to use.
+"""Check that a store's WAL files are complete and valid, and decide which of them to replay.
 
     WAL file   requirement, as far as the MANIFEST allows checking it
     all        tracked files exist with at least their synced size; files that the MANIFEST names
@@ -19,15 +19,13 @@ as TiKV does at startup.
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.wal_files import OpenLog
-from bkctl.store.format.wal_reader import Opener, WalSummary, read_wal
+from bkctl.store.format.wal_reader import WalSummary
 
 _POINT_IN_TIME = (
     "use --recovery point-in-time to read only the writes before the corruption, as TiKV would"
@@ -43,18 +41,6 @@ def without_advice(error: CorruptionError) -> str:
     return str(error).removesuffix(f"; {_INCOMPLETE}").removesuffix(f"; {_POINT_IN_TIME}")
 
 
-class KeptLog(Struct, frozen=True):
-    """A copy of a WAL file, of which the store snapshot keeps the first `size` bytes.
-
-    `next_sequence` is the sequence number after its last write, or 0 if it has no writes.
-    """
-
-    copy: Path
-    size: int
-    has_writes: bool
-    next_sequence: int = 0
-
-
 class _ReadLog(Struct, frozen=True):
     log: OpenLog
     found: WalSummary
@@ -62,42 +48,31 @@ class _ReadLog(Struct, frozen=True):
 
 def check_logs(
     logs: Sequence[OpenLog],
-    copies: Path,
+    found: Sequence[WalSummary],
     state: ManifestState,
     *,
     point_in_time: bool,
-    opened: Opener = FileReader,
     options: int = 0,
-) -> list[KeptLog]:
-    """Validate a store's write-ahead log (WAL) files; return how much of each to replay.
+) -> set[int]:
+    """Validate a store's write-ahead log (WAL); return the numbers of the files to replay.
 
-    - `logs`: the WAL files, oldest first. The returned list has the same order.
-    - `copies`: the directory with copies of the WAL files, which are read instead of the
-      originals.
+    - `logs`: the WAL files, oldest first.
+    - `found`: the result of reading each of them.
     - `state`: the parsed MANIFEST.
     - `point_in_time`: whether to accept corruption and replay only the writes before it.
-    - `opened`: the function that opens a file, decrypting it if necessary.
     - `options`: the file number of the store's newest OPTIONS file, or 0.
 
     Raise CorruptionError, naming the file, if a WAL file is missing, truncated or corrupt.
     """
     _check_tracked(logs, state)
-    read = [_ReadLog(log, read_wal(copies / log.path.name, log.number, opened)) for log in logs]
+    read = [_ReadLog(log, summary) for log, summary in zip(logs, found, strict=True)]
     _check_none_missing(read, state, options)
     taken, damaged = _select_wals(read, state)
     if damaged is not None:
         _check_damage(damaged, read, state, point_in_time=point_in_time)
     else:
         _check_not_truncated(taken, state)
-    return [
-        KeptLog(
-            copies / this.log.path.name,
-            this.found.size,
-            this.found.first is not None,
-            next_sequence=this.found.next or 0,
-        )
-        for this in taken
-    ]
+    return {this.log.number for this in taken}
 
 
 def _check_tracked(logs: Sequence[OpenLog], state: ManifestState) -> None:

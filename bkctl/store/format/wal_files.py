@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import SourceError
 from bkctl.process.files.small import open_regular
 from bkctl.process.host_errors import read_failure
+
+# How far the number of a new WAL file may be from the next file number in the MANIFEST. Beyond it,
+# a file is missed, which either ends the WAL a moment earlier or is reported as a gap.
+_MARGIN, _MAX_LEAD = 64, 4096
 
 
 class OpenLog(Struct, frozen=True):
@@ -23,36 +28,89 @@ class OpenLog(Struct, frozen=True):
     size: int
 
 
-def open_logs(wal_dir: Path, min_number: int) -> list[OpenLog]:
-    """Open the WAL files in `wal_dir` numbered `min_number` or higher; return them oldest first.
+class HeldLogs:
+    """Keeps the live WAL files of a possibly running store open, and finds the ones that it adds.
 
-    Sizes are read from newest to oldest: a WAL file is complete once a newer one exists, so the
-    result is a prefix of all writes. Raise CorruptionError if a file disappears during the call,
-    and SourceError if one cannot be read.
+    Listing a large directory takes long. It is done once, by `open_listed`. Afterwards, `open_new`
+    tries the numbers that RocksDB can have given to a new file since then. All methods raise
+    SourceError if a file cannot be read.
     """
-    found: list[OpenLog] = []
-    try:
-        for number in sorted(_live_numbers(wal_dir, min_number), reverse=True):
-            path = wal_dir / f"{number:06}.log"
+
+    def __init__(self, folder: Path, configured: Path | None = None) -> None:
+        """Prepare to open the WAL in `folder`, or in the directory `configured` in OPTIONS."""
+        self.folder = self._default = folder
+        self._configured = configured
+        self._logs: dict[int, OpenLog] = {}
+        self._complete: set[int] = set()
+        self._first_new = self._highest = 0
+
+    def open_listed(self, min_number: int, next_file: int, highest_sst: int) -> None:
+        """Open the files in the directory that are numbered `min_number` or higher.
+
+        `next_file` is the MANIFEST's next file number from before this call, and `highest_sst` is
+        the highest number of an SST file on disk.
+        """
+        try:
+            if self._configured is not None:
+                self.folder = choose_wal_dir(self._default, self._configured, min_number)
+            numbers = _live_numbers(self.folder, min_number)
+        except OSError as e:
+            raise read_failure(f"{e.filename}:", e) from None
+        self._open(numbers)
+        self._first_new = next_file - _MARGIN
+        self._highest = min(max([highest_sst, *numbers]), next_file + _MAX_LEAD)
+
+    def open_new(self, min_number: int, next_file: int) -> None:
+        """Open the files that were added since the last call, and close the obsolete ones.
+
+        The arguments are from the MANIFEST as it was just before this call.
+        """
+        for number in [number for number in self._logs if number < min_number]:
+            self._close(number)
+        last, prefix = max(next_file, self._highest) + _MARGIN, f"{self.folder}/"
+        # From the newest down, so that no file is passed over just before it is created.
+        numbers = range(last, max(self._first_new, min_number) - 1, -1)
+        self._open([n for n in numbers if os.access(f"{prefix}{n:06}.log", os.F_OK)])
+        self._first_new = next_file - _MARGIN
+
+    def measure(self) -> tuple[OpenLog, ...]:
+        """Return the files with their current sizes, oldest first.
+
+        A WAL file is complete once a newer one exists, so the result is a prefix of all writes.
+        """
+        # RocksDB 6 deletes files without always recording that in the MANIFEST.
+        while self._logs and not is_in_place(self._logs[oldest := min(self._logs)]):
+            self._close(oldest)
+        numbers = sorted(self._logs)
+        for number in self._logs.keys() - self._complete:
+            log = self._logs[number]
+            self._logs[number] = replace(log, size=os.fstat(log.descriptor).st_size)
+        self._complete = set(numbers[:-1])
+        return tuple(self._logs[number] for number in numbers)
+
+    def close(self) -> None:
+        """Close all files; safe to call twice."""
+        while self._logs:
+            self._close(next(iter(self._logs)))
+
+    def _open(self, numbers: Iterable[int]) -> None:
+        for number in set(numbers) - self._logs.keys():
+            path = self.folder / f"{number:06}.log"
             try:
-                descriptor = open_regular(path)
-            except FileNotFoundError:
-                raise CorruptionError(
-                    f"{path}: the WAL file disappeared while the store was being opened"
-                ) from None
+                self._logs[number] = OpenLog(number, path, open_regular(path), 0)
             except OSError as e:
-                raise read_failure(f"{path}:", e) from None
-            found.append(OpenLog(number, path, descriptor, os.fstat(descriptor).st_size))
-    except BaseException:
-        close_logs(found)
-        raise
-    return found[::-1]
+                # A file that was just deleted is obsolete, or leaves a gap that is reported.
+                if not isinstance(e, FileNotFoundError) or path.is_symlink():
+                    raise read_failure(f"{path}:", e) from None
+
+    def _close(self, number: int) -> None:
+        os.close(self._logs.pop(number).descriptor)
+        self._complete.discard(number)
 
 
-def close_logs(logs: Sequence[OpenLog]) -> None:
-    """Close the file descriptors of the WAL files."""
-    for log in logs:
-        os.close(log.descriptor)
+def is_in_place(log: OpenLog) -> bool:
+    """Return whether an open WAL file has been neither deleted nor renamed for reuse."""
+    return os.path.exists(log.path)
 
 
 def choose_wal_dir(db_dir: Path, configured: Path, min_number: int) -> Path:
@@ -78,9 +136,21 @@ def choose_wal_dir(db_dir: Path, configured: Path, min_number: int) -> Path:
 
 def _with_records(folder: Path, min_number: int) -> list[str]:
     names = [f"{number:06}.log" for number in sorted(_live_numbers(folder, min_number))]
-    return [name for name in names if (folder / name).stat().st_size]
+    return [name for name in names if _size(folder / name)]
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:  # A running store has just deleted it.
+        return 0
 
 
 def _live_numbers(folder: Path, min_number: int) -> list[int]:
-    matches = (re.fullmatch(r"(\d+)\.log", name) for name in os.listdir(folder))
-    return [int(m.group(1)) for m in matches if m and int(m.group(1)) >= min_number]
+    return [number for number in file_numbers(folder, "log") if number >= min_number]
+
+
+def file_numbers(folder: Path, extension: str) -> list[int]:
+    """Return the numbers of the files in `folder` with an extension; raise OSError on failure."""
+    matches = map(re.compile(rf"([0-9]+)\.{extension}").fullmatch, os.listdir(folder))
+    return [int(match[1]) for match in matches if match]

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.log import (
     BLOCK_SIZE,
@@ -32,11 +33,12 @@ from bkctl.codec.log import (
 )
 from bkctl.errors import CorruptionError
 from bkctl.process.shortage import shortage_from_error
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.file_reader import FileReader, SstSource
 
 _BATCH = struct.Struct("<QI")
+BATCH_HEADER_SIZE = _BATCH.size
 ZSTD = b"\7"
-_MAX_SEQUENCE = (1 << 56) - 1
+MAX_SEQUENCE = (1 << 56) - 1
 # RocksDB's own limit is 4 GiB; TiKV's batches are a few MiB.
 _MAX_BATCH = 1 << 30
 
@@ -64,65 +66,85 @@ class WalSummary(Struct, frozen=True):
     is_torn: bool = False
 
 
-def read_wal(path: Path, number: int, opened: Opener = FileReader) -> WalSummary:
-    """Validate a WAL file; return its valid length, its sequence numbers and any corruption.
+class WalProgress:
+    """Collects the summary of a WAL file while the file is read."""
 
-    `number` is the file's RocksDB file number, and `path` may be a copy of the file. `opened` is
-    the function that opens the file. Memory is bounded by the largest record. Raise StorageError on
-    I/O errors.
+    def __init__(self) -> None:
+        self.summary = WalSummary(0, None, None)
+
+    def note(self, first: int, next_sequence: int, highest: int) -> None:
+        """Add consecutive write batches, described as in WalSummary."""
+        seen = self.summary
+        first = first if seen.first is None else seen.first
+        self.summary = WalSummary(seen.size, first, next_sequence, max(seen.highest, highest))
+
+    def reach(self, size: int) -> None:
+        """Note that the file is valid up to the offset `size`."""
+        self.summary = replace(self.summary, size=size)
+
+    def stop(self, error: BrokenLogError, file: SstSource, number: int) -> None:
+        """Note the corruption that ends the valid part of the WAL file `number`."""
+        is_torn = not _has_records_after(file, error.offset, number)
+        trouble = f"{error} at offset {error.offset}"
+        self.summary = replace(self.summary, trouble=trouble, is_torn=is_torn)
+
+
+def valid_prefix(file: SstSource, number: int, progress: WalProgress) -> Iterator[bytes]:
+    """Yield the write batches of a WAL file up to any corruption, and summarize it in `progress`.
+
+    `number` is the file's RocksDB file number. Memory is bounded by the largest record.
     """
-    size = highest = 0
-    first: int | None = None
-    next_sequence: int | None = None
-    with opened(path) as file:
-        try:
-            for batch, end in _batches(file, number):
-                if batch is not None:
-                    sequence, count = batch_numbers(batch, size)
-                    first = sequence if first is None else first
-                    next_sequence = sequence + count
-                    highest = max(highest, next_sequence - 1)
-                size = end
-        except BrokenLogError as e:
-            corruption = f"{e} at offset {e.offset}"
-            is_torn = not _has_records_after(file, e.offset, number)
-            return WalSummary(size, first, next_sequence, highest, corruption, is_torn)
-    return WalSummary(size, first, next_sequence, highest)
+    try:
+        for batch, end in located_batches(file, number):
+            if batch is not None:
+                sequence, count = _BATCH.unpack_from(batch)
+                progress.note(sequence, sequence + count, sequence + count - 1)
+                yield batch
+            progress.reach(end)
+    except BrokenLogError as e:
+        progress.stop(e, file, number)
+
+
+def starts_with_batch(file: SstSource, number: int) -> bool:
+    """Return whether the first write batch of the WAL file `number` is valid."""
+    return next(valid_prefix(file, number, WalProgress()), None) is not None
 
 
 def read_batches(path: Path, number: int, opened: Opener = FileReader) -> Iterator[bytes]:
-    """Yield the decompressed write batches of a WAL file that `read_wal` has validated.
+    """Yield the decompressed write batches of a WAL file that is known to be valid.
 
     `opened` opens the file. Memory is bounded by the largest batch. Raise CorruptionError, without
     the file name, for an invalid or oversized record, and StorageError on I/O errors.
     """
     with opened(path) as file:
         try:
-            yield from (batch for batch, _ in _batches(file, number) if batch is not None)
+            yield from (batch for batch, _ in located_batches(file, number) if batch is not None)
         except BrokenLogError as e:
             raise CorruptionError(
                 f"cannot read the write-ahead log: {e} at offset {e.offset}"
             ) from None
 
 
-def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]]:
+def located_batches(
+    file: SstSource, number: int, offset: int = 0
+) -> Iterator[tuple[bytes | None, int]]:
     """Yield the decompressed write batch and the end offset of each record in a WAL file.
 
-    The batch is None for a control record, such as the one that sets the compression type.
+    The batch is None for a control record, such as the one that sets the compression type. Reading
+    starts at `offset`, which only uncompressed batches may precede. Raise BrokenLogError at a
+    corrupt or truncated record.
     """
     is_compressed = False
-    record_start = 0
-    for record in read_log(read_blocks(file.read_at, file.size), number):
+    for record in read_log(read_blocks(file.read_at, file.size, offset), number, offset):
         if record.kind == FULL:
-            yield (
-                decompress(record.payload, record_start) if is_compressed else record.payload,
-                record.end,
-            )
+            batch = decompress(record.payload, offset) if is_compressed else record.payload
+            batch_numbers(batch, offset)
+            yield batch, record.end
         else:
             if record.kind == SET_COMPRESSION:
                 is_compressed = record.payload[:1] == ZSTD
             yield None, record.end
-        record_start = record.end
+        offset = record.end
 
 
 def decompress(record: bytes, record_start: int) -> bytes:
@@ -145,14 +167,14 @@ def batch_numbers(batch: bytes, record_start: int) -> tuple[int, int]:
     if len(batch) < _BATCH.size:
         raise BrokenLogError(record_start, "a WAL record is too short for a write batch")
     sequence, count = _BATCH.unpack_from(batch)
-    if sequence > _MAX_SEQUENCE:
+    if sequence > MAX_SEQUENCE:
         raise BrokenLogError(
             record_start, f"a write batch has the sequence number {sequence}, which is too high"
         )
     return sequence, count
 
 
-def _has_records_after(file: FileReader, offset: int, number: int) -> bool:
+def _has_records_after(file: SstSource, offset: int, number: int) -> bool:
     """Return whether a valid record starts after `offset`, which rules out a torn write."""
     start = offset - offset % BLOCK_SIZE
     block = file.read_at(start, BLOCK_SIZE)

@@ -21,7 +21,7 @@ from bkctl.codec.log import (
     read_blocks,
     read_part,
 )
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.file_reader import SstSource
 from bkctl.store.format.manifest import ManifestState
 from bkctl.store.format.wal_reader import ZSTD, batch_numbers, candidate_offsets, decompress
 
@@ -41,7 +41,7 @@ class GapStart(Struct, frozen=True):
     sequence: int = 0
 
 
-def valid_batches(file: FileReader, number: int) -> Iterator[bytes]:
+def valid_batches(file: SstSource, number: int) -> Iterator[bytes]:
     """Yield the decompressed write batches of a WAL file, and skip all corrupt ones."""
     parts: list[bytes] = []
     may_be_compressed = False
@@ -67,7 +67,7 @@ def valid_batches(file: FileReader, number: int) -> Iterator[bytes]:
             yield batch
 
 
-def _fragments(file: FileReader, number: int) -> Iterator[tuple[int, bytes]]:
+def _fragments(file: SstSource, number: int) -> Iterator[tuple[int, bytes]]:
     """Yield the type and payload of each valid fragment, and _SKIPPED for unreadable bytes."""
     for block in read_blocks(file.read_at, file.size):
         pos = 0

@@ -3,8 +3,8 @@
     bkctl-view-…/db/     on disk, as described in `snapshot`
       000014.sst         link to an open, encrypted file of the store
       titandb/           links to encrypted blob files
-      MANIFEST-000005    copy, encrypted as in the store or with the snapshot's own key
-      000021.log         copy, encrypted as in the store; removed after replay
+      MANIFEST-000005    encrypted with the snapshot's own key
+      000021.log         likewise; removed after replay
       000031.sst         result of WAL replay, encrypted with the snapshot's own key
       KEYS               link to an in-memory file with each file's key (`snapshot_files`)
     bkctl-memory-…/      on a tmpfs: where RocksDB replays one chunk of the WAL; then removed
@@ -33,14 +33,13 @@ from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.encryption.snapshot_keys import encode_keys
-from bkctl.store.format.manifest import LiveFile, ManifestState
+from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted
-from bkctl.store.snapshot.open_file_set import NamedManifest, missing_entry_error
+from bkctl.store.snapshot.named_manifest import missing_entry_error
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import FLUSH_BUFFER, LogFlusher
-from bkctl.store.titan.log_entries import with_marked_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 _MAGIC_SIZE = 8
@@ -62,6 +61,7 @@ class EncryptedSnapshot(StoreSnapshot):
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
         """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
 
@@ -71,9 +71,9 @@ class EncryptedSnapshot(StoreSnapshot):
         """
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
-        # The keys of a running store can be missing for a moment, which another attempt resolves.
+        # A running store uses all of its keys, so a missing one is not a loss to accept.
         self._gives_up_files = salvages and not is_open(layout.db_dir)
-        self._work_dir, self._is_cancelled = work_dir, is_cancelled
+        self._work_dir = work_dir
         self._in_memory: dict[Path, MemoryFile] = {}
         self._own_cipher = random_cipher()
         remove_memory_leftovers(work_dir)
@@ -86,6 +86,7 @@ class EncryptedSnapshot(StoreSnapshot):
             rebuilds=rebuilds,
             read_limit=read_limit,
             priority=priority,
+            on_captured=on_captured,
         )
 
     def close(self) -> None:
@@ -131,10 +132,8 @@ class EncryptedSnapshot(StoreSnapshot):
         self._put_keys(self.db_dir, keys)
 
     def _batches(self, path: Path, number: int) -> Iterator[bytes]:
-        has_blobs = (self.db_dir / FOLDER).is_dir()
         try:
-            for batch in read_batches(path, number, self.open_copy):
-                yield (with_marked_indexes(batch) if has_blobs else None) or batch
+            yield from read_batches(path, number, self.open_copy)
         except CorruptionError as wal_corruption:
             raise CorruptionError(f"{self.source / path.name}: {wal_corruption}") from None
 
@@ -146,14 +145,10 @@ class EncryptedSnapshot(StoreSnapshot):
         if added:
             self._put_keys(self.db_dir, self._keys)
 
-    def _find_keys(
-        self, manifest: NamedManifest, state: ManifestState, logs: Sequence[OpenLog]
-    ) -> None:
-        # TiKV removes a dictionary entry only after its file, so no entry is missing as long as the
-        # MANIFESTs have not changed by the end of this method.
-        self._at_rest.refresh()
-        self._keys = {} if manifest.key is None else {manifest.path.name: manifest.key}
-        for file in state.live_files:
+    def _find_keys(self, logs: Sequence[OpenLog]) -> None:
+        # The dictionary is not refreshed, because it has the entries of the captured state.
+        self._keys = {}
+        for file in self.state.live_files:
             if file.name not in self.lost:
                 end = max(0, file.size - _MAGIC_SIZE)
                 is_plain = is_magic(self.held.read(file.name, end, _MAGIC_SIZE))
@@ -164,9 +159,9 @@ class EncryptedSnapshot(StoreSnapshot):
             from bkctl.store.titan.blob_file import is_blob_file  # it brings numpy
 
             is_plain = is_blob_file(self.held_blobs.read(blob.name, 0, _MAGIC_SIZE))
-            path, name = self._blobs.folder / blob.name, f"{FOLDER}/{blob.name}"
+            path, name = self.source / FOLDER / blob.name, f"{FOLDER}/{blob.name}"
             if why := self._find_key(path, name, "blob file", is_plain=is_plain):
-                self._blobs.give_up(blob, why)
+                self.held_blobs.give_up(blob.name, why)
         for log in logs:
             self._find_log_key(log)
 
@@ -218,10 +213,13 @@ class EncryptedSnapshot(StoreSnapshot):
         The encryption key is a temporary one that belongs to the snapshot. The store is not
         changed.
         """
+        self._write_file(name, pieces)
+        self._put_keys(self.db_dir, self._keys)
+
+    def _write_file(self, name: str, pieces: Iterable[bytes]) -> None:
         key = FileKey(self._own_cipher, new_iv())
         self.put_file(name, map(key.cipher.at(key.iv, 0).update, pieces))
         self._keys[name] = key
-        self._put_keys(self.db_dir, self._keys)
 
     def _write_manifest(self, folder: Path, manifest: str, content: Iterable[bytes]) -> None:
         key = write_encrypted(folder / manifest, content, self._own_cipher)

@@ -97,7 +97,7 @@ class EncryptedWriter:
         self._db_dir, self._keys, self._cipher = db_dir, keys, cipher
         self._manifest, self.state = manifest, state
         logs = (int(path.stem) for path in db_dir.glob("*.log"))
-        self._numbers = count(max([*state.known_numbers, *logs]) + 1)
+        self._numbers = count(max([state.next_file, *logs]) + 1)
 
     def replay(
         self, piece: LogPiece, flush: Callable[[Path], None]

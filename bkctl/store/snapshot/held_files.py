@@ -25,19 +25,12 @@ class HeldFiles:
         self.lost: dict[str, str] = {}
         """The reason for each file that could not be opened, by file name."""
 
-    def hold(self, wanted: Mapping[str, tuple[int, str]]) -> None:
-        """Open the `wanted` files and close all others.
+    def add(self, wanted: Mapping[str, tuple[int, str]]) -> None:
+        """Open the `wanted` files.
 
         `wanted` maps each name to its expected size and a description of its MANIFEST entry. Raise
         CorruptionError if a file is missing or has another size, SourceError if it is unreadable.
         """
-        for name in self._descriptors.keys() - wanted.keys():
-            self._close(name)
-        self.lost.clear()
-        self.add(wanted)
-
-    def add(self, wanted: Mapping[str, tuple[int, str]]) -> None:
-        """Open the `wanted` files like `hold`, but keep all others open."""
         for name, (size, named) in wanted.items():
             if name not in self._descriptors:
                 try:
@@ -47,6 +40,12 @@ class HeldFiles:
                     if not self._salvages:
                         raise
                     self.lost[name] = str(e)
+
+    def drop(self, name: str) -> None:
+        """Forget a file that the store no longer lists; no link to it may exist."""
+        self.lost.pop(name, None)
+        if name in self._descriptors:
+            self._close(name)
 
     def give_up(self, name: str, why: str) -> None:
         """Close an open file that turned out to be unreadable, and record it in `lost`."""
@@ -89,4 +88,5 @@ class HeldFiles:
 
     def close(self) -> None:
         """Close all files; safe to call twice."""
-        self.hold({})
+        for name in list(self._descriptors):
+            self._close(name)

@@ -28,7 +28,7 @@ from bkctl.store.format.manifest_writer import whole_manifest
 from bkctl.store.rescue.directory import MANIFESTS, StoreDirectory
 from bkctl.store.rescue.rebuild import rebuild
 from bkctl.store.rescue.survey import UNREADABLE, numbered
-from bkctl.store.snapshot.open_file_set import NamedManifest
+from bkctl.store.snapshot.named_manifest import NamedManifest
 from bkctl.store.titan.blob_file import BlobFile
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, read_titan_manifest
 
@@ -64,6 +64,7 @@ class ManifestRescue:
     def __init__(
         self,
         layout: StoreLayout,
+        private: Path,
         damage: DamageLog,
         pread: Pread,
         is_cancelled: Callable[[], bool],
@@ -71,13 +72,13 @@ class ManifestRescue:
         point_in_time: bool,
         rebuilds: bool,
     ) -> None:
-        self._layout, self._damage = layout, damage
+        self._layout, self._private, self._damage = layout, private, damage
         self._point_in_time, self._rebuilds = point_in_time, rebuilds
         self._directory = StoreDirectory(layout, pread, is_cancelled)
         self.is_complete = rebuilds
 
-    def manifest(self, private: Path) -> NamedManifest:
-        """Return RocksDB's MANIFEST; a rebuilt one is written into the directory `private`.
+    def manifest(self) -> NamedManifest:
+        """Return RocksDB's MANIFEST; a rebuilt one is written into the snapshot's directory.
 
         Raise CorruptionError if it must be rebuilt and that is not allowed or not possible.
         """
@@ -105,7 +106,7 @@ class ManifestRescue:
                 usable.append(path)
         if usable:
             return self._chosen(usable[0], named)
-        return self._rebuilt(named, self._require_rebuilds(problem), private)
+        return self._rebuilt(named, self._require_rebuilds(problem), self._private)
 
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
         """Return Titan's blob files; raise CorruptionError if their list may not be rebuilt."""

@@ -5,15 +5,15 @@ Nothing is created, changed, locked or renamed in the store. The snapshot is a p
     bkctl-view-…/       private, removed with the snapshot (`bkctl.process.folders`)
       db/               the directory that RocksDB opens
         000014.sst      link to an open file of this process (/proc/PID/fd/N), or a hard link
-        MANIFEST-000005 copies: the MANIFEST at one moment, CURRENT and the WAL files
-        CURRENT  000021.log
-        titandb/        links to Titan's blob files, if any (`open_file_set`)
+        MANIFEST-000005 the store's files at one moment, without their history
+        CURRENT
+        000021.log      the unflushed writes of a WAL file (`wal_copies`)
+        titandb/        links to Titan's blob files, if any
       narrow/           the same without some SST files, created on request
       READ_POLICY       the restrictions on reading the store, if any (`read_policy`)
 
 An open file outlives its deletion by the store, so compaction cannot remove data from a running
-backup. The snapshot is consistent if the MANIFEST did not change while the files were opened,
-because no file is deleted while the MANIFEST still needs it. The WAL is replayed once into the
+backup. `capture` explains why the files are consistent. The WAL is replayed once into the
 snapshot's own SST files (`wal_replay`), so that no worker replays it or holds it in memory.
 """
 
@@ -21,20 +21,20 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.codec.log import read_blocks
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CancelledError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.damage import DamageLog
 from bkctl.store.datadir.layout import StoreLayout
-from bkctl.store.datadir.open_and_link import allow_descriptors, copy_prefix, is_open, unknown_files
+from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.read_policy import (
     SNAPSHOT_PREFIX,
@@ -44,20 +44,23 @@ from bkctl.store.datadir.read_policy import (
     watch_cancellation,
 )
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
-from bkctl.store.format.manifest import LiveFile, ManifestState, outline, read_manifest
-from bkctl.store.format.manifest_writer import without_files
+from bkctl.store.format.manifest import LiveFile, outline, read_manifest
+from bkctl.store.format.manifest_writer import without_files, without_history
 from bkctl.store.format.version_state import FAMILY, Lineage
-from bkctl.store.format.wal_files import OpenLog, close_logs
+from bkctl.store.format.wal_files import OpenLog
+from bkctl.store.snapshot.capture import Capture
 from bkctl.store.snapshot.held_files import HeldFiles
-from bkctl.store.snapshot.open_file_set import BlobPins, NamedManifest
-from bkctl.store.snapshot.wal_copies import WalCopies
+from bkctl.store.snapshot.open_file import OpenFile
+from bkctl.store.snapshot.wal_copies import WalCopies, WalReusedError
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
     from bkctl.store.snapshot.manifest_rescue import ManifestRescue
 
-_ATTEMPTS = 200
+_ATTEMPTS = 20
+# Smaller reads may be part of the race with a running store, so they do not wait.
+_WAITS_FROM = 1 << 20
 
 
 class StoreSnapshot:
@@ -88,12 +91,13 @@ class StoreSnapshot:
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
         """Take a consistent snapshot of a store's files, without changing the store.
 
         - `layout`: the locations of the store's files.
         - `work_dir`: where to create the snapshot; by default the system's temporary directory.
-        - `is_cancelled`: a function that ends a wait for the read limit by returning true.
+        - `is_cancelled`: a function that returns true to stop opening, or waiting for the limit.
         - `point_in_time`: whether to ignore a truncated final MANIFEST record, as RocksDB does, and
           a corrupt tail of the WAL.
         - `salvages`: whether to leave out SST and blob files that cannot be opened, and list them
@@ -101,21 +105,21 @@ class StoreSnapshot:
         - `rebuilds`: whether `salvages` may also rebuild a lost MANIFEST (`manifest_rescue`).
         - `read_limit`: the bytes per second that all readers together may read, or None.
         - `priority`: the CPU and I/O priority of the processes that read the snapshot.
+        - `on_captured`: is called at the moment that the snapshot shows, before its directory is
+          filled.
 
         Raise SourceError if the store cannot be read, CorruptionError if files are missing,
-        truncated or corrupt, and StorageError if the snapshot cannot be written.
+        truncated or corrupt, StorageError if the snapshot cannot be written, and CancelledError.
         """
         self._layout, self._point_in_time = layout, point_in_time
         # The encryption keys of the files in `db_dir`.
         self._keys: dict[str, FileKey] = {}
         self.held = HeldFiles(layout.db_dir, salvages=salvages)
-        self._blobs = BlobPins(
-            layout.db_dir, layout.at_rest, point_in_time=point_in_time, salvages=salvages
-        )
-        self.held_blobs = self._blobs.held
+        self.held_blobs = HeldFiles(layout.db_dir / FOLDER, salvages=salvages)
+        self._blobs: tuple[BlobFileMeta, ...] = ()
+        self._salvages, self._is_cancelled = salvages, is_cancelled
         self.damage = DamageLog()
         self.damage.repairs += layout.repairs
-        self._wals = WalCopies(layout, self.damage, point_in_time=point_in_time, salvages=salvages)
         self.unknown_files: tuple[Path, ...] = ()
         self.is_live = is_open(layout.db_dir)
         self._logged = self._uncharged = 0
@@ -127,20 +131,21 @@ class StoreSnapshot:
             self._reads = StoreReads(policy, self.folder)
             with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
-            self._rescue: ManifestRescue | None = None
+            rescue: ManifestRescue | None = None
             if salvages and not self.is_live:
                 # Imported late because it loads NumPy.
                 from bkctl.store.snapshot import manifest_rescue
 
-                self._rescue = manifest_rescue.ManifestRescue(
+                rescue = manifest_rescue.ManifestRescue(
                     layout,
+                    self.folder,
                     self.damage,
                     self._reads.pread,
                     is_cancelled,
                     point_in_time=point_in_time,
                     rebuilds=rebuilds,
                 )
-            self.state = self._pin()
+            self._pin(rescue, on_captured)
             self._publish_policy()
             self.edits, self.lineage = self.state.edits, self._lineage()
             self.has_wal = any(self.db_dir.glob("*.log"))
@@ -169,20 +174,24 @@ class StoreSnapshot:
         with temp_file_errors(self.folder):
             StoreReads(replace(self._reads.policy, is_direct=is_direct), self.folder).publish()
 
-    def _read_log(self, descriptor: int, length: int, offset: int) -> bytes:
-        """Read from one of the store's WAL files like `os.pread`.
+    def _read(self, descriptor: int, length: int, offset: int) -> bytes:
+        """Read from one of the store's MANIFEST or WAL files like `os.pread`.
 
-        A running TiKV reuses WAL files and truncates its Raft log, so its WAL is copied without
-        waiting for the read limit. `charge_logs` makes up for that.
+        Where waiting for the read limit could lose a race with a running store, `charge_logs`
+        waits later instead.
         """
+        if length >= _WAITS_FROM and self._is_cancelled():
+            raise CancelledError(0)
         if not self.is_live:
             return self._reads.pread(descriptor, length, offset)
         data = read_sparing(descriptor, length, offset)
         self._uncharged += len(data)
+        if length >= _WAITS_FROM and not self._layout.recycles_wal:
+            self.charge_logs()
         return data
 
     def charge_logs(self) -> None:
-        """Wait until the read limit covers the WAL that was copied from a running store."""
+        """Wait until the read limit covers all that was read from a running store's logs."""
         uncharged, self._uncharged = self._uncharged, 0
         self._reads.charge(uncharged)
 
@@ -213,7 +222,7 @@ class StoreSnapshot:
     @property
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
         """The Titan blob files that the snapshot holds open."""
-        return self._blobs.files
+        return tuple(file for file in self._blobs if file.name not in self.held_blobs.lost)
 
     @property
     def lost(self) -> dict[str, str]:
@@ -223,7 +232,8 @@ class StoreSnapshot:
     @property
     def lost_blobs(self) -> dict[BlobFileMeta, str]:
         """A mapping from each Titan blob file that could not be opened to the reason."""
-        return self._blobs.lost
+        lost = self.held_blobs.lost
+        return {file: lost[file.name] for file in self._blobs if file.name in lost}
 
     @contextlib.contextmanager
     def replaying(self) -> Iterator[Path]:
@@ -273,7 +283,7 @@ class StoreSnapshot:
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
         """Replace a file in the snapshot with the plaintext `pieces`; the store is not changed."""
-        self.put_file(name, pieces)
+        self._write_file(name, pieces)
 
     def put_file(self, name: str, pieces: Iterable[bytes]) -> None:
         """Atomically write a file into the snapshot from `pieces`, without encrypting them."""
@@ -289,72 +299,33 @@ class StoreSnapshot:
             self.replace_file(path.name, list(without_files(blocks, path, files)))
         self._read_state()
 
-    def _pin(self) -> ManifestState:
-        for _ in range(_ATTEMPTS):
-            state = self._try_snapshot()
-            if state is not None:
-                return state
-        raise SourceError(
-            f"{self.source}: cannot snapshot the store: it changed its files {_ATTEMPTS} times "
-            "while bkctl was opening them; try again when it is less busy, or back up a RocksDB "
-            "checkpoint of it"
+    def _pin(
+        self, rescue: ManifestRescue | None, on_captured: Callable[[StoreSnapshot], None]
+    ) -> None:
+        """Capture the store's files, and fill the snapshot's directory."""
+        layout, point_in_time = self._layout, self._point_in_time
+        capture = Capture(
+            layout, self.held, self.held_blobs, self._read, rescue, point_in_time=point_in_time
         )
-
-    def _try_snapshot(self) -> ManifestState | None:
-        """Try to snapshot the store; return its state, or None if its files changed meanwhile."""
-        # Titan's MANIFEST is read first and must stay unchanged: see `open_file_set`.
-        rescue = self._rescue
-        if not self._blobs.pin(None if rescue is None else rescue.blob_files):
-            return None
-        if rescue is None:
-            manifest = NamedManifest(self.source, self._layout.at_rest)
-        else:
-            manifest = rescue.manifest(self.folder)
-        self.manifest = manifest.path
-
-        def moved_on() -> bool:
-            return manifest.moved_on() or self._blobs.moved_on()
-
-        with contextlib.ExitStack() as stack:
-            try:
-                descriptor = stack.enter_context(manifest.opened())
-                state = read_manifest(
-                    manifest.blocks(descriptor), manifest.path, torn_tail_ok=self._point_in_time
+        with contextlib.closing(capture):
+            for _ in range(_ATTEMPTS):
+                capture.run(self._is_cancelled, is_live=self.is_live)
+                if not layout.recycles_wal:
+                    on_captured(self)
+                with contextlib.suppress(WalReusedError):
+                    self._fill(capture)
+                    break
+            else:
+                raise SourceError(
+                    f"{self.source}: cannot snapshot the store: it reused a WAL file {_ATTEMPTS} "
+                    "times while bkctl was copying it; try again when it is less busy, or set "
+                    "rocksdb.recycle-log-file-num to 0"
                 )
-                self._open_files(state)
-                # List these before reading the WAL sizes, so that the WAL covers any unfinished
-                # flush.
-                if rescue is None or not rescue.is_complete:
-                    self.unknown_files = unknown_files(self.source, state.known_numbers)
-                logs = self._wals.open(state)
-                stack.callback(close_logs, logs)
-                self._find_keys(manifest, state, logs)
-            except CorruptionError:
-                # A live store may have been in the middle of a change.
-                if moved_on():
-                    return None
-                raise
-            if moved_on():
-                return None
-            self._fill(manifest, descriptor, logs)
-            # A recycled WAL file is overwritten in place once it is obsolete.
-            if self._layout.recycles_wal and logs and moved_on():
-                return None
-            self._logged = self._wals.check(
-                state, logs, self.db_dir, self.open_copy, self.replace_file
-            )
-        return state
-
-    def _open_files(self, state: ManifestState) -> None:
-        count = len(state.live_files) + len(self.blob_files)
-        allow_descriptors(count, self.source, "SST and blob files")
-        listed = "the MANIFEST lists this file"
-        self.held.hold(
-            {
-                file.name: (file.size, f"{listed} ({file.size} bytes, column family {file.family})")
-                for file in state.live_files
-            }
-        )
+        if layout.recycles_wal:
+            on_captured(self)
+        if rescue is None or not rescue.is_complete:
+            unknown = sorted(set(capture.listed_ssts) - self.state.known_numbers)
+            self.unknown_files = tuple(self.source / f"{number:06}.sst" for number in unknown)
 
     def _lineage(self) -> Lineage:
         """Summarize the MANIFEST and SST files, so that the next incremental backup can detect
@@ -373,23 +344,41 @@ class StoreSnapshot:
             outline(files),
         )
 
-    def _fill(self, manifest: NamedManifest, descriptor: int, logs: list[OpenLog]) -> None:
-        """Populate the snapshot: link the SST files, and copy the small, mutable files."""
+    def _fill(self, capture: Capture) -> None:
+        """Populate the snapshot: link the SST and blob files, and write the WAL and MANIFEST."""
+        self._blobs = capture.blob_files()
+        self.manifest, versions = capture.manifest.named.path, capture.manifest.versions
+        self.state = versions.state()
+        self._find_keys(capture.logs)
+        files = [
+            OpenFile(log.path, log.descriptor, log.size, self._keys.get(log.path.name), self._read)
+            for log in capture.logs
+        ]
         with temp_file_errors(self.db_dir):
             shutil.rmtree(self.db_dir)
             self.db_dir.mkdir()
+        copies = WalCopies(
+            self._layout, self.state, self.db_dir, self._write_file, has_titan=capture.has_titan
+        )
+        damage = self.damage if self._salvages else None
+        self._logged = copies.copy(
+            capture.logs, files, capture.wal_dir, damage, point_in_time=self._point_in_time
+        )
+        with temp_file_errors(self.db_dir):
             # Link only live files: RocksDB may reuse other numbers for the snapshot's new files.
             self.held.link_into(self.db_dir)
-            self._blobs.link_into(self.db_dir)
-            copy_prefix(descriptor, self.db_dir / manifest.path.name, manifest.size)
-            self._name_manifest(self.db_dir, manifest.path.name)
-            for log in logs:
-                copy_prefix(log.descriptor, self.db_dir / log.path.name, log.size, self._read_log)
+            if capture.has_titan:
+                (self.db_dir / FOLDER).mkdir()
+                self.held_blobs.link_into(self.db_dir / FOLDER)
+            self._write_file(self.manifest.name, without_history(versions))
+            self._name_manifest(self.db_dir, self.manifest.name)
 
-    def _find_keys(
-        self, manifest: NamedManifest, state: ManifestState, logs: list[OpenLog]
-    ) -> None:
-        """Look up the encryption keys of the snapshot's files; a no-op for an unencrypted store."""
+    def _write_file(self, name: str, pieces: Iterable[bytes]) -> None:
+        """Write the plaintext `pieces` as a file that no other process reads yet."""
+        self.put_file(name, pieces)
+
+    def _find_keys(self, logs: Sequence[OpenLog]) -> None:
+        """Look up the encryption keys of the store's files; a no-op for an unencrypted store."""
 
     def open_copy(self, path: Path) -> FileReader:
         """Open a file of the snapshot to read its decrypted contents."""

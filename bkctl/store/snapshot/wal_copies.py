@@ -1,24 +1,47 @@
-"""Select the write-ahead log (WAL) files for a store snapshot, and validate their copies."""
+"""Copy the unflushed writes of a store's write-ahead log (WAL) into a snapshot, and validate them.
+
+Each file is read once. Its copy has only valid batches, without the writes that are already in SST
+files (`wal_filter`), and with Titan's blob indexes in the form that RocksDB accepts.
+"""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from bkctl.codec.log import write_records
-from bkctl.errors import CorruptionError
+from bkctl.codec.log import BrokenLogError, write_records
+from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import temp_file_errors
+from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.format.manifest import ManifestState
-from bkctl.store.format.wal_checks import KeptLog, check_logs, without_advice
-from bkctl.store.format.wal_files import OpenLog, choose_wal_dir, open_logs
-from bkctl.store.format.wal_reader import Opener, read_wal
+from bkctl.store.format.version_state import FAMILY
+from bkctl.store.format.wal_checks import check_logs, without_advice
+from bkctl.store.format.wal_files import OpenLog, is_in_place
+from bkctl.store.format.wal_reader import (
+    WalProgress,
+    WalSummary,
+    batch_numbers,
+    starts_with_batch,
+    valid_prefix,
+)
 from bkctl.store.format.wal_salvage import GapStart, find_gap, valid_batches
+from bkctl.store.snapshot.open_file import OpenFile
+from bkctl.store.titan.log_entries import with_marked_indexes
 
-ReplaceFile = Callable[[str, Iterable[bytes]], None]
-"""Replaces the content of a file of the store snapshot, and encrypts it if necessary."""
+# Filtering a smaller WAL saves less time than loading NumPy takes.
+_FILTERED_FROM = 1 << 20
+# The copies exist until RocksDB has written them again as SST files.
+_SPACE_FACTOR = 2
+_SPACE_CHECK_BYTES = 8 << 20
+
+WriteFile = Callable[[str, Iterable[bytes]], None]
+"""Writes a file of the store snapshot, and encrypts it if necessary."""
+
+
+class WalReusedError(Exception):
+    """Raised if a running store that recycles WAL files has begun to overwrite one."""
 
 
 class WalGap(UncertainKeys, frozen=True, kw_only=True):
@@ -32,98 +55,180 @@ class WalGap(UncertainKeys, frozen=True, kw_only=True):
 
 
 class WalCopies:
-    """The WAL files of one store snapshot."""
+    """Makes the WAL files of one store snapshot."""
 
     def __init__(
-        self, layout: StoreLayout, damage: DamageLog, *, point_in_time: bool, salvages: bool
+        self,
+        layout: StoreLayout,
+        state: ManifestState,
+        db_dir: Path,
+        write: WriteFile,
+        *,
+        has_titan: bool,
     ) -> None:
-        self._layout, self._damage = layout, damage
-        self._point_in_time, self.salvages = point_in_time, salvages
-        self._absence = ""
+        """Prepare to copy the WAL that belongs to `state` into `db_dir`, using `write`."""
+        self._layout, self._state, self._db_dir = layout, state, db_dir
+        self._write, self._has_titan = write, has_titan
+        self._copied = self._checked = 0
+        self._is_full = False
 
-    def open(self, state: ManifestState) -> list[OpenLog]:
-        """Open the store's WAL files that `state` needs.
+    def copy(
+        self,
+        logs: Sequence[OpenLog],
+        files: Sequence[OpenFile],
+        wal_dir: Path,
+        damage: DamageLog | None,
+        *,
+        point_in_time: bool,
+    ) -> int:
+        """Copy the WAL files `logs`, read as `files`; return the last sequence number, or 0.
 
-        Raise CorruptionError if it has none, unless the store is being salvaged.
+        Raise TempSpaceError or WalReusedError, and CorruptionError for a damaged WAL. If `damage`
+        is given, keep all valid write batches instead, and record a WalGap there.
         """
-        wal_dir, configured = self._layout.wal_dir, self._layout.configured_wal_dir
-        if configured is not None:
-            wal_dir = choose_wal_dir(wal_dir, configured, state.min_log_number)
-        logs = open_logs(wal_dir, state.min_log_number)
-        self._absence = ""
-        if not logs and not state.tracked_logs and not self._layout.is_wal_dir_given:
-            self._absence = (
-                f"{wal_dir}: no write-ahead log found (if it is elsewhere, specify --wal-dir)"
+        if not (logs or self._state.tracked_logs or self._layout.is_wal_dir_given):
+            return self._without_wal(wal_dir, damage)
+        unflushed = [log.size for log in logs if not self._flushed(log)]
+        self._require_space(sum(unflushed), max(unflushed, default=0))
+        read = self._unflushed if sum(log.size for log in logs) >= _FILTERED_FROM else self._all
+        found: list[WalSummary] = []
+        for log, file in zip(logs, files, strict=True):
+            progress = WalProgress()
+            self._put(log, read(log, file, progress))
+            found.append(progress.summary)
+        self._check_fit()
+        try:
+            taken = check_logs(
+                logs,
+                found,
+                self._state,
+                point_in_time=point_in_time and damage is None,
+                options=newest_options(self._layout.db_dir)[0],
             )
-        if self._absence and not self.salvages:
+        except CorruptionError as e:
+            if damage is None:
+                raise
+            cause = without_advice(e)
+            if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
+                cause = f"{self._layout.db_dir}: {cause}"
+            return self._salvage(logs, files, cause, damage)
+        ends = {log.number: each.next for log, each in zip(logs, found, strict=True)}
+        return self._keep({number: ends[number] for number in taken})
+
+    def _without_wal(self, wal_dir: Path, damage: DamageLog | None) -> int:
+        if damage is None:
             raise CorruptionError(
                 f"{wal_dir}: no write-ahead log found, although RocksDB always keeps one, so "
                 "recent writes may be missing; specify the WAL directory with --wal-dir (an "
                 "empty directory if this is a flushed copy without a WAL)"
             )
-        return logs
+        cause = f"{wal_dir}: no write-ahead log found (if it is elsewhere, specify --wal-dir)"
+        return self._salvage((), (), cause, damage)
 
-    def check(
-        self,
-        state: ManifestState,
-        logs: list[OpenLog],
-        db_dir: Path,
-        opened: Opener,
-        replace: ReplaceFile,
+    def _salvage(
+        self, logs: Sequence[OpenLog], files: Sequence[OpenFile], cause: str, damage: DamageLog
     ) -> int:
-        """Validate the WAL copies and truncate them to their valid ends.
+        """Copy all valid write batches unfiltered, because the gap is located by counting them."""
+        pairs = list(zip(logs, files, strict=True))
+        start = find_gap(
+            (
+                (log.number, starts_with_batch(file, log.number), valid_batches(file, log.number))
+                for log, file in pairs
+            ),
+            self._state,
+        )
+        why = f"{cause}; the writes in the damaged part of the WAL are missing"
+        damage.uncertain.append(WalGap(why, cause=cause, start=start))
+        self._keep({})
+        self._copied = self._checked = 0
+        ends: dict[int, int | None] = dict.fromkeys(log.number for log in logs)
 
-        Return the sequence number of the last write, or 0. Raise CorruptionError for a damaged WAL,
-        unless the store is being salvaged. In that case, keep all valid write batches, using
-        `replace`, and record a WalGap in the damage log.
+        def batches(log: OpenLog, file: OpenFile) -> Iterator[bytes]:
+            for batch in valid_batches(file, log.number):
+                ends[log.number] = sum(batch_numbers(batch, 0))
+                yield self._marked(batch)
+
+        for log, file in pairs:
+            self._put(log, batches(log, file))
+        self._check_fit()
+        return self._keep(ends)
+
+    def _keep(self, ends: dict[int, int | None]) -> int:
+        """Delete the copies that are not in `ends`; return the last sequence number, or 0.
+
+        `ends` has the sequence number after the last write of each file, or None if it has none.
         """
-        with temp_file_errors(db_dir):
-            cause = self._absence
-            try:
-                kept = check_logs(
-                    logs,
-                    db_dir,
-                    state,
-                    point_in_time=self._point_in_time and not self.salvages,
-                    opened=opened,
-                    options=newest_options(self._layout.db_dir)[0],
-                )
-            except CorruptionError as e:
-                if not self.salvages:
-                    raise
-                cause = without_advice(e)
-                if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
-                    cause = f"{self._layout.db_dir}: {cause}"
-            if cause:
-                copies = {log.number: db_dir / log.path.name for log in logs}
-                why = f"{cause}; the writes in the damaged part of the WAL are missing"
-                start = find_gap(_contents(copies, opened), state)
-                self._damage.uncertain.append(WalGap(why, cause=cause, start=start))
-                kept = [_salvage(copy, number, opened, replace) for number, copy in copies.items()]
-            last_sequence = max((log.next_sequence - 1 for log in kept), default=0)
-            # RocksDB also requires empty WAL files if the MANIFEST tracks them.
-            if not state.tracked_logs and not any(log.has_writes for log in kept):
-                kept = []
-            for log in kept:
-                os.truncate(log.copy, log.size)
-            for path in set(db_dir.glob("*.log")) - {log.copy for log in kept}:
-                path.unlink()
-        return last_sequence
+        has_writes = any(end is not None for end in ends.values())
+        with temp_file_errors(self._db_dir):
+            for path in self._db_dir.glob("*.log"):
+                if not (has_writes and int(path.stem) in ends):
+                    path.unlink()
+        return max(((end or 0) - 1 for end in ends.values()), default=0)
 
+    def _flushed(self, log: OpenLog) -> dict[int, str]:
+        """Return the name of each column family that no longer needs a WAL file, by ID."""
+        families = self._state.family_logs
+        return {each.id: each.name for each in families if each.log_number > log.number}
 
-def _contents(
-    copies: dict[int, Path], opened: Opener
-) -> Iterator[tuple[int, bool, Iterable[bytes]]]:
-    """Yield each WAL file's number, whether its first batch is valid, and its valid batches."""
-    for number, copy in copies.items():
-        has_start = read_wal(copy, number, opened).first is not None
-        with opened(copy) as file:
-            yield number, has_start, valid_batches(file, number)
+    def _all(self, log: OpenLog, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
+        return map(self._marked, valid_prefix(file, log.number, progress))
 
+    def _unflushed(self, log: OpenLog, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
+        # Imported late because they load NumPy.
+        from bkctl.store.format.wal_chunks import read_chunks
+        from bkctl.store.format.wal_filter import unflushed_batches
 
-def _salvage(copy: Path, number: int, opened: Opener, replace: ReplaceFile) -> KeptLog:
-    """Rewrite the copy of a WAL file so that it has only its valid write batches."""
-    with opened(copy) as file:
-        replace(copy.name, write_records(valid_batches(file, number)))
-    found = read_wal(copy, number, opened)
-    return KeptLog(copy, found.size, found.first is not None, found.next or 0)
+        flushed = self._flushed(log)
+        # An incremental backup finds changes by the sequence numbers of this column family.
+        is_exact = FAMILY not in flushed.values()
+        try:
+            for chunk in read_chunks(file, log.number):
+                if len(chunk.starts):
+                    sequences = chunk.sequences
+                    ends = sequences + chunk.counts
+                    progress.note(int(sequences[0]), int(ends[-1]), int(ends.max()) - 1)
+                progress.reach(chunk.file_end)
+                yield from unflushed_batches(chunk, flushed, self._marked, keeps_sequences=is_exact)
+        except BrokenLogError as e:
+            progress.stop(e, file, log.number)
+
+    def _marked(self, batch: bytes) -> bytes:
+        return (with_marked_indexes(batch) if self._has_titan else None) or batch
+
+    def _put(self, log: OpenLog, batches: Iterable[bytes]) -> None:
+        try:
+            self._write(log.path.name, write_records(self._while_fitting(batches)))
+        except CorruptionError as e:
+            raise CorruptionError(f"{log.path}: {e}") from None
+        if self._layout.recycles_wal and not is_in_place(log):
+            raise WalReusedError
+
+    def _while_fitting(self, batches: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield `batches` until space runs short, and then only count them, to name the amount."""
+        for batch in batches:
+            self._copied += len(batch)
+            if not self._is_full and self._copied - self._checked >= _SPACE_CHECK_BYTES:
+                self._checked = self._copied
+                written = self._copied - len(batch)
+                try:
+                    needed = _SPACE_FACTOR * self._copied - written
+                    require_temp_space(self._db_dir, needed, "", largest_file=0)
+                except TempSpaceError:
+                    self._is_full = True
+            if not self._is_full:
+                yield batch
+
+    def _check_fit(self) -> None:
+        """Raise TempSpaceError if the copies are incomplete."""
+        if self._is_full:
+            self._keep({})
+            self._require_space(self._copied, 0)
+            raise TempSpaceError(
+                f"{self._db_dir.parents[1]}: the free space ran out while the write-ahead log was "
+                "copied; set --work-dir to a directory on a larger volume"
+            )
+
+    def _require_space(self, copied: int, largest_file: int) -> None:
+        purpose = f"{self._layout.db_dir}: replaying the write-ahead log"
+        folder = self._db_dir.parents[1]
+        require_temp_space(folder, _SPACE_FACTOR * copied, purpose, largest_file=largest_file)

@@ -11,7 +11,6 @@ from bkctl.process.shortage import shortage_in_message
 from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
-from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
 
@@ -91,7 +90,6 @@ def _flush(db_dir: Path, source: Path) -> None:
     from bkctl.store.db.rocksdb_options import rocksdb_options
 
     is_direct = begin_reading(db_dir).policy.is_direct
-    mark_blob_indexes(db_dir, source)
 
     def options() -> Options:
         result = rocksdb_options(is_direct=is_direct)

@@ -65,23 +65,25 @@ def read_titan_manifest(
     TornTailError for a truncated final record, unless `torn_tail_ok` is set. Raise SourceError for
     a record that has a valid checksum but an unsupported tag.
     """
-    edits = _Edits()
+    edits = BlobFileSet()
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
-            edits.add(record)
+            edits.apply(record)
         except (CorruptionError, SourceError) as e:
             raise type(e)(f"{path}: {e}") from None
     return edits.files(path)
 
 
-class _Edits(Struct):
+class BlobFileSet(Struct):
     """Accumulates the blob files that the version edits of Titan's MANIFEST add and delete."""
 
     added: dict[int, BlobFileMeta] = field(default_factory=dict)
     deleted: set[int] = field(default_factory=set)
     next_file: int | None = None
+    changed: set[int] = field(default_factory=set)
 
-    def add(self, record: bytes) -> None:
+    def apply(self, record: bytes) -> None:
+        """Apply the next record of the MANIFEST; raise the errors of `read_titan_manifest`."""
         pos, family_id = 0, 0
         added: list[tuple[int, int, bytes, bytes]] = []
         while pos < len(record):
@@ -107,12 +109,20 @@ class _Edits(Struct):
                 family_id = number
             else:
                 self.deleted.add(number)
+                self.changed.add(number)
         for number, size, smallest, largest in added:
             # If a number is added twice, the first entry wins.
             meta = BlobFileMeta(number, size, family_id, smallest, largest)
             self.added.setdefault(number, meta)
+            self.changed.add(number)
+
+    def take_changes(self) -> dict[int, BlobFileMeta | None]:
+        """Return the files that have changed since the last call, with None for deleted ones."""
+        changed, self.changed = sorted(self.changed), set()
+        return {n: None if n in self.deleted else self.added[n] for n in changed}
 
     def files(self, path: Path) -> tuple[BlobFileMeta, ...]:
+        """Return the live files by number; raise CorruptionError, naming the MANIFEST `path`."""
         if self.next_file is None:
             raise CorruptionError(
                 f"{path}: Titan's MANIFEST is corrupt: no version edit records the next file number"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
 
@@ -13,7 +14,8 @@ from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import locate
 from bkctl.store.format.manifest import read_manifest
 from bkctl.store.format.wal_checks import check_logs
-from bkctl.store.format.wal_files import close_logs, open_logs
+from bkctl.store.format.wal_files import HeldLogs
+from tests.store.format.wal_summary import read_wal
 
 PATH = Path("MANIFEST-000004")
 
@@ -39,11 +41,11 @@ def check(folder: Path, flushes: list[bytes], logs: dict[int, int]) -> None:
     for number, sequence in logs.items():
         batch = sequence.to_bytes(8, "little") + b"\2\0\0\0" + b"\1\1k\1v" * 2
         (folder / f"{number:06}.log").write_bytes(b"".join(write_records([batch])))
-    opened = open_logs(folder, state.min_log_number)
-    try:
-        check_logs(opened, folder, state, point_in_time=False, options=7)
-    finally:
-        close_logs(opened)
+    with contextlib.closing(HeldLogs(folder)) as held:
+        held.open_listed(state.min_log_number, state.next_file, 0)
+        opened = held.measure()
+        found = [read_wal(log.path, log.number) for log in opened]
+        check_logs(opened, found, state, point_in_time=False, options=7)
 
 
 def test_a_missing_wal_file_that_another_cf_needs_is_detected(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, Sst
 from bkctl.codec.log import BLOCK_SIZE
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.db.database import Database
-from bkctl.store.format.wal_reader import read_wal
 from bkctl.store.open_store import Source, SourceOptions
+from tests.store.format.wal_summary import read_wal
 from tests.store.held import held
 from tests.store.logged import LoggedStore, make_logged_store, open_tuned
 from tests.support.soak import rounds

@@ -19,7 +19,8 @@ from rocksdict import (
 from bkctl.codec.log import read_records, split_into_blocks, write_records
 from bkctl.errors import CorruptionError
 from bkctl.store.format.manifest import read_manifest
-from bkctl.store.format.wal_reader import read_batches, read_wal
+from bkctl.store.format.wal_reader import read_batches
+from tests.store.format.wal_summary import read_wal
 from tests.store.held import held
 from tests.store.logged import FAMILIES, State
 

@@ -28,7 +28,7 @@ from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
-from bkctl.store.snapshot import open_file_set as pins
+from bkctl.store.snapshot import held_files as pins
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan import blobs
 from tests.mvcc.scan.test_snapshot_scan import scan

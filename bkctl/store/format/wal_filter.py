@@ -1,0 +1,206 @@
+"""Remove the writes of flushed column families from a WAL's batches, with NumPy.
+
+TiKV keeps gigabytes of WAL only because its small `raft` column family is rarely flushed. RocksDB
+ignores the other writes in those files, so they need not be copied.
+
+Batches without a gap in their sequence numbers are joined into one. A write's sequence number is
+its position in the batch, and is handled in one of two ways:
+
+    kept exactly   each removed write leaves an empty deletion in a flushed column family
+    moved up       the remaining writes get the last numbers of the joined batch
+
+Moving up keeps the order of all writes. It also keeps their order relative to ingested SST files,
+because RocksDB flushes the keys that such a file overlaps before it gives the file its number.
+`bkctl.store.titan.log_entries` shows the format of the writes.
+"""
+
+from __future__ import annotations
+
+import functools
+import struct
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain, pairwise
+
+import numpy as np
+from msgspec import Struct
+
+from bkctl.codec.varint import decode_uvarint, encode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.store.format.wal_chunks import PADDING, Offsets, WalChunk, at_every_offset
+from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
+
+_HEADER = struct.Struct("<QI")
+_WITH_FAMILY, _WITHOUT_FAMILY = (4, 5, 6, 8, 14, 16), (0, 1, 2, 7, 15, 17)
+_TWO_STRINGS, _BLOB_INDEXES = (1, 2, 5, 6, 14, 15, 16, 17), (16, 17)
+_DELETION, _FAMILY_DELETION = b"\0", b"\4"
+# A distance that leads beyond any chunk.
+_INVALID = 1 << 40
+# With fewer batches than this, a step in Python is faster than one in NumPy.
+_FEW_BATCHES = 24
+
+
+class _Tables(Struct, frozen=True):
+    """Look-up tables by the two bytes at the start of a write or a string, in little-endian order.
+
+    - `head_size`: the size of the write's tag and column family ID, or _INVALID.
+    - `family`: the column family ID.
+    - `has_value`: whether the write has a second string.
+    - `string_size`: the size of a string with its length, or 0 if the length takes more bytes.
+    """
+
+    head_size: Offsets
+    family: Offsets
+    has_value: Offsets
+    string_size: Offsets
+
+
+@functools.cache
+def _tables() -> _Tables:
+    words = np.arange(1 << 16)
+    first, second = words & 0xFF, words >> 8
+    has_family = np.isin(first, _WITH_FAMILY) & (second < 0x80)
+    two_bytes = np.where(second < 0x80, 2 + (first & 0x7F | second << 7), 0)
+    return _Tables(
+        np.where(has_family, 2, np.where(np.isin(first, _WITHOUT_FAMILY), 1, _INVALID)),
+        np.where(has_family, second, 0),
+        np.isin(first, _TWO_STRINGS).astype(np.int64),
+        np.where(first < 0x80, 1 + first, two_bytes),
+    )
+
+
+def unflushed_batches(
+    chunk: WalChunk,
+    flushed: Collection[int],
+    mark_blobs: Callable[[bytes], bytes],
+    *,
+    keeps_sequences: bool,
+) -> Iterator[bytes]:
+    """Yield write batches that are equivalent to `chunk` for the column families not in `flushed`.
+
+    `mark_blobs` converts a batch that may have blob indexes, and must keep its length. A chunk with
+    an unusual or malformed batch is not filtered, so that RocksDB judges it.
+    """
+    if not len(chunk.starts):
+        return
+    data, sequences, counts = chunk.data, chunk.sequences, chunk.counts
+    starts = _write_offsets(chunk, counts)
+    if starts is None:
+        yield from map(mark_blobs, _slices(data, chunk.starts, chunk.ends))
+        return
+    # The index of the first write of each batch, and then the number of writes.
+    firsts = np.r_[0, np.cumsum(counts)]
+    ends = np.empty_like(starts)
+    ends[:-1] = starts[1:]
+    ends[firsts[1:][counts > 0] - 1] = chunk.ends[counts > 0]
+    heads = at_every_offset(data, "<u2")[starts]
+    is_kept = ~np.isin(np.arange(0x80), list(flushed))[_tables().family[heads]]
+    tags = heads & 0xFF
+    is_blob = is_kept & ((tags == _BLOB_INDEXES[0]) | (tags == _BLOB_INDEXES[1]))
+    if is_blob.any():
+        data = _with_marked_blobs(data, starts[is_blob], ends[is_blob], mark_blobs)
+    filler = _filler(min(flushed)) if flushed and keeps_sequences else b""
+    breaks = np.flatnonzero(sequences[1:] != (sequences + counts)[:-1]) + 1
+    for batch, after in pairwise([0, *breaks.tolist(), len(counts)]):
+        first, last = int(firsts[batch]), int(firsts[after])
+        kept = np.flatnonzero(is_kept[first:last])
+        count = last - first if filler else len(kept)
+        header = _HEADER.pack(int(sequences[batch]) + last - first - count, count)
+        writes = _kept_writes(data, starts[first:last], ends[first:last], kept, filler)
+        yield b"".join(chain([header], writes))
+
+
+def _filler(family: int) -> bytes:
+    """Return a write that only uses up a sequence number, because `family` ignores it."""
+    return (_FAMILY_DELETION + encode_uvarint(family) if family else _DELETION) + b"\0"
+
+
+def _slices(data: bytes, starts: Offsets, ends: Offsets) -> Iterator[bytes]:
+    return map(data.__getitem__, map(slice, starts.tolist(), ends.tolist()))
+
+
+def _kept_writes(
+    data: bytes, starts: Offsets, ends: Offsets, kept: Offsets, filler: bytes
+) -> Iterator[bytes]:
+    """Yield the writes whose indexes are `kept`, and `filler` in place of each other write."""
+    if not len(kept):
+        return iter([filler * len(starts)])
+    is_apart = starts[kept[1:]] != ends[kept[:-1]]
+    firsts, lasts = kept[np.r_[True, is_apart]], kept[np.r_[is_apart, True]]
+    runs = _slices(data, starts[firsts], ends[lasts])
+    if not filler:
+        return runs
+    gaps = map(filler.__mul__, (np.r_[firsts[1:], len(starts)] - lasts - 1).tolist())
+    return chain([filler * int(firsts[0])], chain.from_iterable(zip(runs, gaps, strict=True)))
+
+
+def _with_marked_blobs(
+    data: bytes, starts: Offsets, ends: Offsets, mark_blobs: Callable[[bytes], bytes]
+) -> bytes:
+    marked, header = bytearray(data), _HEADER.pack(0, 1)
+    for start, end in zip(starts.tolist(), ends.tolist(), strict=True):
+        marked[start:end] = mark_blobs(header + data[start:end])[BATCH_HEADER_SIZE:]
+    return bytes(marked)
+
+
+def _write_offsets(chunk: WalChunk, counts: Offsets) -> Offsets | None:
+    """Return the offset of every write, by walking through all batches at once.
+
+    Return None unless each batch consists of exactly `counts` ordinary writes.
+    """
+    if (counts > chunk.ends - chunk.starts).any():
+        return None
+    data, tables = chunk.data, _tables()
+    words, beyond = at_every_offset(data, "<u2"), len(data) - len(PADDING) + 1
+    found = np.empty(int(counts.sum()), np.int64)
+    # With the longest batches first, the unfinished ones are always at the start of the arrays.
+    order = np.argsort(-counts)
+    slots, left = (np.cumsum(counts) - counts)[order], counts[order]
+    positions = chunk.starts[order] + BATCH_HEADER_SIZE
+    steps = int(left[_FEW_BATCHES]) if len(left) > _FEW_BATCHES else 0
+    for step, unfinished in enumerate(np.searchsorted(-left, -np.arange(steps)).tolist()):
+        pos = positions[:unfinished]
+        found[slots[:unfinished] + step] = pos
+        heads = words[pos]
+        pos = np.minimum(pos + tables.head_size[heads], beyond)
+        pos = np.minimum(pos + _string_sizes(data, words, pos), beyond)
+        pos += _string_sizes(data, words, pos) * tables.has_value[heads]
+        positions[:unfinished] = np.minimum(pos, beyond)
+    for lane in np.flatnonzero(left > steps).tolist():
+        offsets = _walk(data, int(positions[lane]), int(left[lane]) - steps)
+        if offsets is None:
+            return None
+        found[slots[lane] + steps : slots[lane] + left[lane]] = offsets[:-1]
+        positions[lane] = offsets[-1]
+    return found if np.array_equal(positions, chunk.ends[order]) else None
+
+
+def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
+    """Return the size of the strings at `positions` with their lengths; _INVALID from 256 MiB."""
+    sizes = _tables().string_size[words[positions]]
+    if not sizes.all():
+        long = np.flatnonzero(sizes == 0)
+        word = at_every_offset(data, "<u4")[positions[long]].astype(np.int64)
+        low = word & 0x7F | word >> 1 & 0x7F << 7 | word >> 2 & 0x7F << 14
+        four_bytes = np.where(word >> 31, _INVALID, 4 + (low | word >> 3 & 0x7F << 21))
+        sizes[long] = np.where(word >> 23 & 1, four_bytes, 3 + low)
+    return sizes
+
+
+def _walk(data: bytes, pos: int, count: int) -> list[int] | None:
+    """Return the offsets of `count` writes from `pos` and their end, or None if one is unusual."""
+    offsets = [pos]
+    try:
+        for _ in range(count):
+            tag = data[pos]
+            if tag in _WITH_FAMILY and data[pos + 1] < 0x80:
+                pos += 1
+            elif tag not in _WITHOUT_FAMILY:
+                return None
+            length, pos = decode_uvarint(data, pos + 1)
+            if tag in _TWO_STRINGS:
+                length, pos = decode_uvarint(data, pos + length)
+            pos += length
+            offsets.append(pos)
+    except (IndexError, CorruptionError):
+        return None
+    return offsets if pos <= len(data) else None
