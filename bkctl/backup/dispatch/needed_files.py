@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 TRANSACTION_DATA = ("write", "default")
 
-_UPDATE_SECONDS, _STOPPED_UPDATE_SECONDS = 0.1, 5.0
-# Updates take at most the inverse of this as their share of the time.
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
+# Within those limits, the pause between updates is this many times as long as an update.
 _REST_RATIO = 50
 # The range of a lock beyond these is read from a new snapshot if its primary key was released.
 _MOST_LOCKS = 100_000
@@ -107,8 +107,8 @@ class UnfinishedRanges:
             if view not in self._releases and (release := source.keep_only(needs)) is not None:
                 self._releases[view] = release
         now = time.monotonic()
-        least = _UPDATE_SECONDS if self._is_live else _STOPPED_UPDATE_SECONDS
-        self._update_at = now + max(least, (now - started_at) * _REST_RATIO)
+        pause = (now - started_at) * _REST_RATIO if self._is_live else _LONGEST_PAUSE
+        self._update_at = now + min(max(_SHORTEST_PAUSE, pause), _LONGEST_PAUSE)
 
 
 class NeededFiles(UnfinishedRanges):

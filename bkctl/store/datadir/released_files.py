@@ -31,8 +31,8 @@ _GUARDED, _RELEASED = "GUARDED", "RELEASED"
 _DESCRIPTORS = "/proc/self/fd"
 _DELETED = " (deleted)"
 _POLL_SECONDS = 0.2
-# The thread sleeps this many times longer than it works.
-_REST_RATIO = 50
+# About 50 times as long as listing a descriptor takes.
+_PAUSE_PER_DESCRIPTOR = 50e-6
 
 held_descriptors: set[int] = set()
 """The descriptors that belong to this process's own snapshots, which release them themselves."""
@@ -128,15 +128,12 @@ class _Reaper:
         return True
 
     def _run(self) -> None:
-        pause = _POLL_SECONDS
         while True:
-            time.sleep(pause)
-            started_at = time.thread_time()
+            time.sleep(max(_POLL_SECONDS, len(held_descriptors) * _PAUSE_PER_DESCRIPTOR))
             # Listing the descriptors needs one itself, which may be available again next time.
             with contextlib.suppress(OSError):
                 if not self._look():
                     return
-            pause = max(_POLL_SECONDS, (time.thread_time() - started_at) * _REST_RATIO)
 
     def _look(self) -> bool:
         """Have stale descriptors revoked; return False once nothing is left to watch."""

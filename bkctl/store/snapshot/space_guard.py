@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 
 _POLL_SECONDS = 0.05
 _SCAN_SECONDS = 0.2
-# Between two scans of all files, the thread sleeps this many times longer than a scan takes. It
-# scans earlier if a share of the space above the reserve has gone.
-_REST_RATIO = 50
+# The pause between two scans of all files is about 50 times as long as a scan. It ends early if a
+# share of the space above the reserve has gone.
+_PAUSE_PER_FILE = 100e-6
 _SPACE_STEP = 1 / 16
 
 
@@ -171,9 +171,8 @@ class SpaceGuard:
                 free = {device: volume.free() for device, volume in volumes.items()}
                 if time.monotonic() < scan_at and all(free[n] >= scan_below[n] for n in free):
                     continue
-                started_at = time.thread_time()
                 self._scan(volumes)
-                pause = (time.thread_time() - started_at) * _REST_RATIO
+                pause = (len(self._files) + len(self._blobs)) * _PAUSE_PER_FILE
                 scan_at = time.monotonic() + max(_SCAN_SECONDS, pause)
                 for device, volume in volumes.items():
                     room = max(free[device] - volume.reserve, free[device] / 4)
