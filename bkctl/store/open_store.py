@@ -42,7 +42,7 @@ from bkctl.store.snapshot.probe_process import (
     StoreCrashError,
 )
 from bkctl.store.snapshot.snapshot import StoreSnapshot
-from bkctl.store.snapshot.space_guard import Needs, Release, SpaceGuard
+from bkctl.store.snapshot.space_guard import Needs, Release, SpaceGuard, sparing_volume
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
@@ -416,7 +416,7 @@ def _pinned(
         from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 
         kind = EncryptedSnapshot
-    with _advising(layout, options):
+    with _advising(layout, options), sparing_volume(layout.db_dir):
         return kind(
             layout,
             options.work_dir,

@@ -131,8 +131,7 @@ class WorkerStore:
         return self._source.held_back_bytes()
 
     def keep_only(self, needs: Needs) -> Release | None:
-        staging = () if self._staging is None else (self._staging,)
-        return self._source.keep_only(structs.replace(needs, outputs=(*needs.outputs, *staging)))
+        return self._source.keep_only(needs)
 
     def watch_locks(self) -> None:
         """Start to watch for the end of locks, from the time of the snapshot."""

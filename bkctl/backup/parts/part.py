@@ -50,7 +50,7 @@ from bkctl.backup.plan.renewal import STALLED, Renewals, UnprotectedError, requi
 from bkctl.backup.plan.replica_checks import chosen_notes
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
-from bkctl.errors import LowSpaceError, UsageError
+from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
@@ -124,7 +124,11 @@ def take_share(
     renewals = Renewals(notify, has_plain_keys=False)
     with contextlib.closing(LockWait(request, notify, is_cancelled)) as locks:
         while True:
-            outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, locks)
+            try:
+                outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, locks)
+            except LowSpaceError as e:  # before the scan, such as while waiting for other stores
+                attempt = _renewed(attempt, renewals, str(e), has_progressed=False)
+                continue
             report = outcome.report
             if attempt.in_round:
                 failed = (KeyRange(each.start_key, each.end_key) for each in report.errors)
@@ -135,12 +139,19 @@ def take_share(
             released = next((e for e in report.errors if e.kind == LowSpaceError.kind), None)
             if released is not None:
                 done = report.total_bytes, report.ranges.done
-                if not renewals.begin(released.message, has_progressed=done > most_done):
-                    raise LowSpaceError(f"{released.message}; {STALLED}")
+                attempt = _renewed(
+                    attempt, renewals, released.message, has_progressed=done > most_done
+                )
                 most_done = max(most_done, done)
-                attempt = structs.replace(attempt, fineness=renewals.fineness)
             elif not locks.wait():
                 return outcome
+
+
+def _renewed(attempt: Attempt, renewals: Renewals, reason: str, *, has_progressed: bool) -> Attempt:
+    """Return the attempt for a new snapshot; raise ShortageError if it would be of no use."""
+    if not renewals.begin(reason, has_progressed=has_progressed):
+        raise ShortageError(f"{reason}; {STALLED}")
+    return structs.replace(attempt, fineness=renewals.fineness)
 
 
 def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
@@ -285,7 +296,7 @@ def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
         try:
             require_gc_held(job, job.stores)
         except UnprotectedError as e:
-            raise LowSpaceError(
+            raise ShortageError(
                 f"{job.stores.path}: the store's volume is low on space; {e}"
             ) from None
     has_gc = part.state.is_live and not scope.is_raw

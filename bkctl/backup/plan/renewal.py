@@ -115,9 +115,10 @@ def require_gc_held(job: Job, stores: Stores) -> None:
         return
     point = None if scope.is_raw else stored_safe_point(stores)
     if point is None:
+        again = "run the command again" if job.is_part else "continue with --resume"
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "
-            "to hold it, or resume the run (--resume) before GC passes the end timestamp"
+            f"to hold it, or {again} before GC passes the end timestamp"
         )
     try:
         # With a base backup, a new snapshot is compared with it and needs no older versions.

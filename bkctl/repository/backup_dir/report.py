@@ -46,8 +46,8 @@ optional:
     lineages, contents the state from which the next backup detects changes in the stores
     parts              for per-store backups: each store's snapshot time, ranges and files
     pace               the throughput of the final run, excluding runs that it resumed
-    held_back_bytes    the size of the files that TiKV had deleted by the end of the run, but that
-                       the store snapshots kept open; the total of all stores, omitted if 0
+    held_back_bytes    the peak size of the files that TiKV had deleted, but that the first
+                       store snapshots kept open; the total of all stores, omitted if 0
     backupmeta_sha256  64 hex digits, set on finalizing; the only checksum of backupmeta
 """
 
