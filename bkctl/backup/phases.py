@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.coalesce_ranges import join, members_of
 from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, joined
+from bkctl.backup.dispatch.lost_readers import ReaderLostError, despite_lost_readers
 from bkctl.backup.dispatch.needed_files import NeededFiles
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance, subdivided
@@ -100,8 +101,7 @@ def run_plan(
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
             task = replace(task, hidden=hide(lost, scope, job.stores))
-        task = _prepare_lock_resolution(job, task, ranges, job.stores, context, read)
-        result = _run(job, task, ranges, context, _make_size_estimator(read))
+        result, task = _run_first(job, task, ranges, context, read)
         retry = _RangeRetry(job, task, context, read.doubtful)
         renewed = partial(_continue_after_release, retry=retry)
         result = renewed(result)
@@ -138,6 +138,21 @@ def run_plan(
             context.executor.dismiss()
     result.failures += read.refused
     return result
+
+
+def _run_first(
+    job: Job, task: BackupTask, ranges: Sequence[BackupRange], context: RunContext, read: ReadPlan
+) -> tuple[RunResult, BackupTask]:
+    """Read `ranges` once; return the result, and `task` as prepared for resolving their locks."""
+    try:
+        task = _prepare_lock_resolution(job, task, ranges, job.stores, context, read)
+    except ReaderLostError as e:
+        # The lost store may hold the primary key of a lock in any range.
+        context.notify(f"{e}; all ranges are read from new store snapshots")
+        NeededFiles(job.stores.sources, task, ()).update()
+        planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
+        return _RangeRetry(job, task, context, read.doubtful)(planned), task
+    return _run(job, task, ranges, context, _make_size_estimator(read)), task
 
 
 def _continue_after_release(result: RunResult, retry: _RangeRetry) -> RunResult:
@@ -374,6 +389,9 @@ class _RangeRetry(Struct, frozen=True):
         self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
     ) -> RunResult:
         """Back up `ranges`. `stores` are the indexes of the stores that may be enough for them."""
+        return despite_lost_readers(partial(self._attempt, ranges, stores), self.context.notify)
+
+    def _attempt(self, ranges: list[BackupRange], stores: frozenset[int]) -> RunResult:
         job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
         reopen = partial(
             open_for_retry, job.request, job.stores, stores, ranges, executor, cancelled

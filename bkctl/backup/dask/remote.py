@@ -15,6 +15,7 @@ from bkctl.backup.dask.messages import Parcel, Question, Refused
 from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
 from bkctl.backup.dask.store import WorkerStore
 from bkctl.backup.dispatch.executor import StoreJob
+from bkctl.backup.dispatch.lost_readers import ReaderLostError
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import RangeJob
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -70,7 +71,7 @@ class RemoteAgent:
         """Call a method of the store that is open on the other machine, and return its result.
 
         An error of the remote call is raised here. Raise WorkerLostError if the Dask worker is
-        lost.
+        lost, and ReaderLostError if only the agent has died.
         """
         address, question = self.worker.address, Parcel(Question(method, args))
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
@@ -81,11 +82,11 @@ class RemoteAgent:
                 raise
             # The address of a temporary worker is a tunnel's port, which tells the user nothing.
             raise WorkerLostError(
-                f"{self.store.name}: the connection to its host was lost; run the command again "
-                "to continue with the hosts that are up"
+                f"{self.store.name}: the connection to its host was lost"
             ) from None
         if isinstance(answer, Refused):
-            raise answer.as_error(f"{self.store.name or f'{self.store.label} on {self.host}'}: ")
+            error = answer.as_error(f"{self.store.name or f'{self.store.label} on {self.host}'}: ")
+            raise ReaderLostError(str(error)) if isinstance(error, WorkerDiedError) else error
         found: _T = answer
         return found
 

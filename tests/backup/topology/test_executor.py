@@ -174,7 +174,7 @@ def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, mo
     assert figures(done.document) == figures(local.document)
 
 
-@pytest.mark.parametrize("question", ["find_changes"])
+@pytest.mark.parametrize("question", ["find_changes", "blocking_locks"])
 def test_a_host_that_dies_during_planning_is_left_out(hosts, tmp_path, monkeypatch, question):
     *others, last = make_stores(tmp_path)
     hosts.add(others)
