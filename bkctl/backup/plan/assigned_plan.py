@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from bkctl.backup.model.key_coverage import limited_to
+from bkctl.backup.model.key_lookup import KeyReasons
 from bkctl.backup.plan.assignment import Assignment
 from bkctl.errors import CorruptionError
 from bkctl.regions.check import Mismatch
 from bkctl.regions.plan import Plan, make_plan
 from bkctl.regions.region_map import whole_key_space
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 
 _MAX_REASONS = 10
 
@@ -38,13 +39,13 @@ def reassigned(
 
 def refuse_doubtful(plan: Plan, assignment: Assignment) -> Iterator[Mismatch]:
     """Yield the planned keys that no store has both current and undamaged, as errors."""
-    doubtful = (*assignment.lost, *assignment.uncertain)
-    if not (doubtful and plan.ranges):
+    if not ((assignment.lost or assignment.uncertain) and plan.ranges):
         return
+    lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)
     pieces = limited_to(plan, assignment.doubtful, plan.ranges[0].is_raw).ranges
     for piece in pieces:
-        keys = KeySet((KeyRange(piece.raw_start_key, piece.raw_end_key),))
-        cause: UncoveredKeys = next(each for each in doubtful if keys.meets(each.keys))
+        keys = [KeyRange(piece.raw_start_key, piece.raw_end_key)]
+        cause = (lost.of(keys) or uncertain.of(keys))[0]
         yield Mismatch(piece, CorruptionError.kind, f"{cause.reason}; {NO_REPLICA}")
 
 
@@ -63,8 +64,9 @@ def describe_repairs(assignment: Assignment) -> tuple[str, ...]:
             messages.append(f"store {store.path} is left out: {store.error}")
         if len(assignment.stores) == 1:
             continue
-        reasons = list(dict.fromkeys(each.reason for each in (*store.lost, *store.uncertain)))
-        reasons += (each for each in store.faults if each not in reasons)
+        reasons = list(
+            dict.fromkeys((*(e.reason for e in (*store.lost, *store.uncertain)), *store.faults))
+        )
         messages += (
             f"store {store.path} is damaged, so other replicas are used where possible: {reason}"
             for reason in reasons[:_MAX_REASONS]

@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.backup.model.key_coverage import disjoint_lost_keys
+from bkctl.backup.model.key_lookup import KeyReasons, overlapping
 from bkctl.backup.plan.store_losses import (
     find_losses,
     find_uncertain,
@@ -102,6 +104,14 @@ def _keys_of(ranges: Iterable[UncoveredKeys]) -> KeySet:
     return KeySet.of(each.keys for each in ranges)
 
 
+class _Replica(Struct, frozen=True):
+    """A replica with data, its raw user keys, and the index of its store."""
+
+    number: int
+    status: ReplicaStatus
+    keys: KeySet
+
+
 class _Assigner:
     """Builds an Assignment, one Region at a time."""
 
@@ -125,12 +135,16 @@ class _Assigner:
         ]
         self._lost_in = [_keys_of(each.lost) for each in self._findings]
         self._unsure_in = [_keys_of(each.uncertain) for each in self._findings]
+        self._why_lost = [KeyReasons(each.lost) for each in self._findings]
+        self._why_unsure = [KeyReasons(each.uncertain) for each in self._findings]
         self._touched_in = [touched_keys(scope, source) for source in stores.own]
         self._incomplete_in = [incomplete_keys(scope, source) for source in stores.own]
         self._statuses = [
             {status.region_id: status for status in source.replica_statuses}
             for source in stores.own[: stores.elected]
         ]
+        self._pieces: Sequence[KeyRange] = ALL_KEYS.ranges
+        self._replicas_at: list[list[_Replica]] | None = None
         self._moved: list[list[KeyRange]] = [[] for _ in stores.own]
         self._current: list[list[KeyRange]] = [[] for _ in stores.own]
         self._lost: list[UncoveredKeys] = []
@@ -150,6 +164,8 @@ class _Assigner:
             region_map = stores.regions.region_map
             ranges = make_plan(None, b"", b"", region_map, self._scope.has_plain_keys).ranges
             covered = [KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges]
+            gaps = ALL_KEYS - KeySet.of(covered)
+            self._pieces = sorted((*covered, *gaps.ranges), key=lambda each: each.start_key)
             for brange, keys in zip(ranges, covered, strict=True):
                 choice = stores.choices[brange.region.id]
                 doubt = self._doubt(choice)
@@ -161,12 +177,11 @@ class _Assigner:
                 current = [] if doubt else self._current_replicas(choice)
                 selected = stores.regions.numbers.get(choice.region_id, 0)
                 self._assign(KeySet((keys,)), choice.region_id, selected, current, doubt)
-            gaps = ALL_KEYS - KeySet.of(covered)
             adopted = self._adopt(gaps)
         return Assignment(
             (*self._findings, *(StoreFindings(e.path, error=e.error) for e in stores.left_out)),
             disjoint_lost_keys(self._lost, ALL_KEYS),
-            disjoint_lost_keys(self._uncertain, ALL_KEYS),
+            _joined(disjoint_lost_keys(self._uncertain, ALL_KEYS)),
             tuple(quorate),
             tuple(lacking),
             tuple(minority),
@@ -260,34 +275,38 @@ class _Assigner:
         if not left:
             return
         damage = [
-            e for n in current for e in (*self._findings[n].lost, *self._findings[n].uncertain)
+            each
+            for n in current
+            for reasons in (self._why_lost[n], self._why_unsure[n])
+            for each in reasons.of(left.ranges)
         ]
         fallback = [UncoveredKeys(KeyRange(b"", b""), 0, doubt or "no replica can be read")]
         replicas = [*((n, keys) for n in current), *self._other_replicas(keys, region_id)]
         whole = [(n, _minus(held, self._incomplete_in[n])) for n, held in replicas]
         for number, held in (*whole, *replicas):
+            if not left:
+                return
             if taken := take(number, _minus(held, self._lost_in[number])):
-                own = self._findings[number].uncertain
+                own = self._why_unsure[number].of(taken.ranges)
                 path = self._stores.own[number].path
                 older = [
                     UncoveredKeys(e.keys, 0, f"{e.reason}; read from {path}, which may be behind")
                     for e in damage
                 ]
                 self._uncertain += _explained(taken, region_id, [*own, *older, *fallback])
-        lost = [each for findings in self._findings for each in findings.lost]
+        lost = [each for reasons in self._why_lost for each in reasons.of(left.ranges)]
         # Lost keys with a Region ID are cut out of the plan; the others are skipped while reading.
         self._lost += _explained(left, region_id if doubt else 0, [*lost, *fallback])
 
     def _other_replicas(self, keys: KeySet, region_id: int) -> Iterator[tuple[int, KeySet]]:
         """Yield each store that has data of any age for some of `keys`, the newest first."""
-        found: list[tuple[tuple[int, int], int, KeySet]] = []
-        for number, statuses in enumerate(self._statuses):
-            for status in statuses.values():
-                held = keys & self._span(status) if status.has_data else NO_KEYS
-                if status.trouble:  # Only its keys that are marked as uncertain can be read.
-                    held &= self._unsure_in[number]
-                if held:
-                    found.append(((status.version, status.applied_to), number, held))
+        found: list[tuple[tuple[int, int, int], int, KeySet]] = []
+        for replica in self._replicas_near(keys):
+            number, status, held = replica.number, replica.status, keys & replica.keys
+            if status.trouble:  # Only its keys that are marked as uncertain can be read.
+                held &= self._unsure_in[number]
+            if held:
+                found.append(((status.version, status.applied_to, -number), number, held))
         for _, number, held in sorted(found, key=lambda each: each[0], reverse=True):
             yield number, held
         for number in range(self._stores.elected, len(self._stores.own)):
@@ -295,6 +314,21 @@ class _Assigner:
         for number, statuses in enumerate(self._statuses):
             if region_id not in statuses:  # Its record of the Region may be what was lost.
                 yield number, keys & self._unsure_in[number]
+
+    def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:
+        """Return the replicas with data that overlap the same Regions or gaps as `keys`."""
+        if self._replicas_at is None:
+            self._replicas_at = [[] for _ in self._pieces]
+            for number, statuses in enumerate(self._statuses):
+                for status in statuses.values():
+                    replica = _Replica(number, status, self._span(status))
+                    for place in self._places(replica.keys if status.has_data else NO_KEYS):
+                        self._replicas_at[place].append(replica)
+        near = (each for place in self._places(keys) for each in self._replicas_at[place])
+        return {(each.number, each.status.region_id): each for each in near}.values()
+
+    def _places(self, keys: KeySet) -> Iterator[int]:
+        return (place for each in keys.ranges for place in overlapping(self._pieces, each))
 
     def _span(self, status: ReplicaStatus) -> KeySet:
         is_plain = self._scope.has_plain_keys
@@ -308,8 +342,23 @@ class _Assigner:
 def _minus(keys: KeySet, *others: KeySet) -> KeySet:
     for other in others:
         if other:
-            keys -= KeySet.of(part for each in keys.ranges for part in other.within(each).ranges)
+            keys -= other
     return keys
+
+
+def _joined(ranges: Iterable[UncoveredKeys]) -> tuple[UncoveredKeys, ...]:
+    """Join the adjacent ranges of a Region that have the same reason."""
+    found: list[UncoveredKeys] = []
+    for each in ranges:
+        start_key = each.keys.start_key
+        if (
+            found
+            and (last := found[-1]).keys.end_key == start_key
+            and (last.region_id, last.reason) == (each.region_id, each.reason)
+        ):
+            start_key = found.pop().keys.start_key
+        found.append(replace(each, keys=KeyRange(start_key, each.keys.end_key)))
+    return tuple(found)
 
 
 def _explained(

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import structs
 
+from bkctl.backup.model.key_lookup import overlapping
 from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.cluster.regions import RecordSource
 from bkctl.cluster.replica_choice import Choice
@@ -14,6 +15,7 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
+from bkctl.repository.backupmeta.key_set import KeyRange
 
 
 def find_raft_log_failures(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:
@@ -22,11 +24,15 @@ def find_raft_log_failures(plan: Plan, replica_statuses: Iterable[ReplicaStatus]
     These belong to Regions whose Raft log bkctl could not apply the way TiKV would. The result is
     in key order.
     """
-    troubled = [replica_status for replica_status in replica_statuses if replica_status.trouble]
+    ranges = [KeyRange(brange.start_key, brange.end_key) for brange in plan.ranges]
+    troubles: dict[int, str] = {}
+    for each in replica_statuses:
+        if each.trouble:
+            for place in overlapping(ranges, KeyRange(each.start_key, each.end_key)):
+                troubles.setdefault(place, each.trouble)
     return [
-        Mismatch(brange, CorruptionError.kind, found[0].trouble)
-        for brange in plan.ranges
-        if (found := [each for each in troubled if _overlap(brange, each)])
+        Mismatch(plan.ranges[place], CorruptionError.kind, trouble)
+        for place, trouble in sorted(troubles.items())
     ]
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from bkctl.backup.model.key_coverage import disjoint_lost_keys
+from bkctl.backup.model.key_lookup import KeyReasons
 from bkctl.backup.model.range_progress import keys_span
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.snapshot.probe_process import reader_death_error
 
@@ -91,12 +93,15 @@ def _find_values(
         scope.is_raw,
         is_plain,
     )
+    reasons = KeyReasons(disjoint_lost_keys(tuple(_as_raw(lost, scope)), ALL_KEYS))
     helper = Helper(_finder, "salvage", is_cancelled)
     try:
         for batch in helper.ask(asked):
             for keys in batch:
                 found = KeyRange(*keys)
-                yield UncoveredKeys(found, 0, _why(keys_span(found, is_plain)[0], lost))
+                causes = reasons.of([found])
+                why = causes[0].reason if causes else "the key's value cannot be read"
+                yield UncoveredKeys(found, 0, why)
     except HelperDiedError as e:
         raise reader_death_error(source.path, e) from None
     finally:
@@ -113,9 +118,3 @@ def _joined(intervals: Iterable[Interval]) -> list[Interval]:
     """Clip the intervals to the data key space, and merge them into sorted, disjoint intervals."""
     inside = (KeyRange(max(lower, b"z"), min(upper, b"{")) for lower, upper in intervals)
     return [(keys.start_key, keys.end_key) for keys in KeySet.of(inside).ranges]
-
-
-def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
-    # The stored keys may have a timestamp appended to this data key.
-    found = (each.why for each in lost if each.lower[: len(key)] <= key < each.upper)
-    return next(found, "the key's value cannot be read")
