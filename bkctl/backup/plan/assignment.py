@@ -304,7 +304,7 @@ class _Assigner:
         for replica in self._replicas_near(keys):
             number, status, held = replica.number, replica.status, keys & replica.keys
             if status.trouble:  # Only its keys that are marked as uncertain can be read.
-                held &= self._unsure_in[number]
+                held = _common(held, self._unsure_in[number])
             if held:
                 found.append(((status.version, status.applied_to, -number), number, held))
         for _, number, held in sorted(found, key=lambda each: each[0], reverse=True):
@@ -313,7 +313,7 @@ class _Assigner:
             yield number, keys
         for number, statuses in enumerate(self._statuses):
             if region_id not in statuses:  # Its record of the Region may be what was lost.
-                yield number, keys & self._unsure_in[number]
+                yield number, _common(keys, self._unsure_in[number])
 
     def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:
         """Return the replicas with data that overlap the same Regions or gaps as `keys`."""
@@ -339,10 +339,15 @@ class _Assigner:
         return KeySet.of([KeyRange(*bounds)])
 
 
+def _common(keys: KeySet, other: KeySet) -> KeySet:
+    """Return the intersection, at a cost that does not depend on the size of `other`."""
+    return KeySet.of(part for each in keys.ranges for part in other.within(each).ranges)
+
+
 def _minus(keys: KeySet, *others: KeySet) -> KeySet:
     for other in others:
         if other:
-            keys -= other
+            keys -= _common(keys, other)
     return keys
 
 

@@ -473,8 +473,10 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
         parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")
     tables = tables_by_key()
-    for each in plan.lost:
+    for each in plan.lost[:_MAX_SHOWN]:
         page.line(f"  lost    {tables.describe(each)}")
+    if len(plan.lost) > _MAX_SHOWN:
+        page.line(f"  lost    {len(plan.lost) - _MAX_SHOWN:,} more key ranges (see --json)")
 
 
 def _print_findings(page: Page, findings: tuple[Finding, ...]) -> None:

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, compose, is_in_future
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
@@ -41,15 +41,10 @@ class RecoveryPoints(Struct, frozen=True):
         Each pair says that the backup has every write to those keys up to that timestamp. A key
         that is in several pairs gets the earliest timestamp.
         """
-        by_time: dict[int, KeySet] = {}
+        by_time: dict[int, list[KeyRange]] = {}
         for ts, keys in entries:
-            by_time[ts] = by_time.get(ts, NO_KEYS) | keys
-        parts: list[tuple[int, KeySet]] = []
-        known = NO_KEYS
-        for ts in sorted(by_time):
-            if own := by_time[ts] - known:
-                parts.append((ts, own))
-                known = known | own
+            by_time.setdefault(ts, []).extend(keys.ranges)
+        parts = _disjoint([(ts, KeySet.of(by_time[ts])) for ts in sorted(by_time)])
         return cls(tuple((ts, keys) for ts, keys in reversed(parts) if ts))
 
     @property
@@ -130,3 +125,15 @@ def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = T
 
 def _reports_unread_raft_log(note: str) -> bool:
     return note.startswith("the raft log was not read")
+
+
+def _disjoint(parts: list[tuple[int, KeySet]]) -> list[tuple[int, KeySet]]:
+    """Return the non-empty parts, each without the keys of the parts before it.
+
+    The list is halved, because each of many thousand Regions may have its own timestamp.
+    """
+    if len(parts) <= 1:
+        return [part for part in parts if part[1]]
+    first, second = parts[: len(parts) // 2], parts[len(parts) // 2 :]
+    known = KeySet.of(each for _, keys in first for each in keys.ranges)
+    return _disjoint(first) + _disjoint([(ts, keys - known) for ts, keys in second])
