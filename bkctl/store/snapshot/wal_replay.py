@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from bkctl.errors import CorruptionError, SourceError, StorageError
+from bkctl.errors import CorruptionError, WorkerDiedError
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.process.shortage import shortage_in_message
+from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
@@ -24,7 +24,7 @@ def flush_logs(
     """Replay the WAL of the store snapshot in `db_dir` into new SST files, using a subprocess.
 
     `source` is the store's path for messages. Do nothing for an encrypted snapshot, which replays
-    its WAL itself. Raise CorruptionError if replay fails, and StorageError if there is no space.
+    its WAL itself. Raise CorruptionError if replay fails, and TempSpaceError if there is no space.
     """
     if is_encrypted_snapshot(db_dir):
         return
@@ -53,7 +53,7 @@ class LogFlusher:
 
         Memory is bounded by the write buffers, not by the WAL size. The files have already been
         validated (`bkctl.store.format.wal_checks`), so any replay failure raises CorruptionError.
-        Raise StorageError if there is no space.
+        Raise TempSpaceError if there is no space.
         """
         try:
             for _ in self._helper.ask((db_dir, self._source)):
@@ -61,7 +61,7 @@ class LogFlusher:
         except HelperDiedError as e:
             if e.is_crash:
                 raise reader_death_error(self._source, e) from None
-            raise SourceError(
+            raise WorkerDiedError(
                 f"{self._source}: the process that replays the write-ahead log ended "
                 f"unexpectedly: {e}"
             ) from None
@@ -106,11 +106,8 @@ def _flush(db_dir: Path, source: Path) -> None:
         db.close()
     except Exception as e:  # rocksdict raises nothing narrower
         text = " ".join(str(e).split())
-        if shortage := shortage_in_message(text):
-            raise StorageError(
-                f"{db_dir}: the write-ahead log cannot be replayed in this temporary directory: "
-                f"{shortage} (--work-dir sets another directory)"
-            ) from None
+        if failure := rocksdb_host_failure(text, source, db_dir):
+            raise failure from None
         if is_merge_failure(text):
             raise merge_rewrite_error(source) from None
         text = text.replace(str(db_dir), str(source))
