@@ -44,13 +44,13 @@ class ChangeBatch(Struct, frozen=True):
 
 
 def select_tables(
-    tables: Sequence[PhysicalTable], wanted: TableFilter | None
+    history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
 ) -> list[PhysicalTable]:
-    """Return the tables and partitions that a filter selects.
+    """Return those of a history's tables and partitions that a filter selects.
 
     Raise UsageError if there are none, or if the definition of one cannot be read.
     """
-    if not tables:
+    if not tables and not any(history.schemas()[1]):
         raise UsageError("cannot list row changes: the source has no TiDB schemas")
     selected = [table for table in tables if table.matches(wanted)]
     if wanted is not None and not selected:

@@ -7,7 +7,9 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, DatabaseInfo, Needed, TableInfo
+
+Schemas = tuple[Sequence[DatabaseInfo], Iterator[TableInfo]]
 
 MOST_VERSIONS, MOST_BYTES = 4096, 4 << 20
 """The versions of one key beyond this number or size are processed as a stream."""
@@ -59,8 +61,8 @@ class History(Protocol):
     def notes(self) -> Sequence[str]:
         """The warnings about this source to show to the user."""
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
-        """Return TiDB's databases and tables as of `start_ts`."""
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
+        """Return TiDB's databases, and at least the `needed` tables, as of `start_ts`."""
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         """Yield the keys in `[start, end)` that have a version in the time range, in key order.

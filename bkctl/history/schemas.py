@@ -11,8 +11,16 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.history.model import History
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo, read_database, read_table
+from bkctl.tidb.schema.meta_reader import (
+    ALL_TABLES,
+    DatabaseInfo,
+    Needed,
+    TableInfo,
+    read_database,
+    read_table,
+)
 from bkctl.tidb.schema.table_info import PUBLIC, Table
+from bkctl.tidb.schema.table_info_header import Named
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, split_hash_key
 from bkctl.tidb.values.encode_default import with_read_time
@@ -83,10 +91,19 @@ class _State(Struct):
     state: int = PUBLIC
 
 
-def physical_tables(history: History) -> list[PhysicalTable]:
-    """Return every table and partition that existed at some time in a history, in key order."""
-    listed_databases, listed_tables = history.schemas()
-    events, dropped = _read_meta_changes(history, {each.id: each for each in listed_databases})
+def physical_tables(
+    history: History, wanted: TableFilter | None = None, *, with_foreign_keys: bool = False
+) -> list[PhysicalTable]:
+    """Return the tables and partitions that existed at some time in a history, in key order.
+
+    Tables that never had a name that is `wanted` may be omitted, unless `with_foreign_keys` is set
+    and they have one.
+    """
+    changes = _read_meta_changes(history)
+    needed = ALL_TABLES if wanted is None else _needed(wanted, changes, with_foreign_keys)
+    databases, tables = history.schemas(needed)
+    listed_tables = list(tables)
+    events = changes.events({each.id: each for each in databases})
     found: dict[int, PhysicalTable] = {}
     current: dict[tuple[int, int], TableInfo] = {}
 
@@ -109,23 +126,60 @@ def physical_tables(history: History) -> list[PhysicalTable]:
             if event.table is not None:
                 define(ts, event.table)
     for physical in found.values():
-        physical.until = physical.until or dropped.get(physical.definitions[-1].info.database.id)
+        physical.until = physical.until or changes.dropped.get(
+            physical.definitions[-1].info.database.id
+        )
     return [found[id] for id in sorted(found)]
+
+
+def _needed(wanted: TableFilter, changes: _MetaChanges, with_foreign_keys: bool) -> Needed:
+    # A table that is renamed, or exchanges a partition, can get a wanted name later.
+    altered = {(database_id, table_id) for _, database_id, table_id, _ in changes.tables}
+    database_ids = {database_id for database_id, _ in altered}
+
+    def is_database_needed(database: DatabaseInfo) -> bool:
+        return (
+            with_foreign_keys or database.id in database_ids or wanted.may_take_from(database.name)
+        )
+
+    def is_table_needed(database: DatabaseInfo, table: Named, stored: bytes) -> bool:
+        return (
+            wanted.takes(database.name, table.name)
+            or (database.id, table.id) in altered
+            or (with_foreign_keys and b'"ref_table"' in stored)
+        )
+
+    return Needed(is_database_needed, is_table_needed)
 
 
 def _row_ids(table: TableInfo) -> list[int]:
     return [each.id for each in table.partitions] or [table.id]
 
 
-def _read_meta_changes(
-    history: History, databases: dict[int, DatabaseInfo]
-) -> tuple[list[_Event], dict[int, int]]:
-    """Return the changes of table definitions in time order, and when databases were dropped.
+class _MetaChanges(Struct):
+    """What was written to the definitions in a history.
 
-    New databases are added to `databases`.
+    - `tables`: the timestamp, database ID, table ID and value of each version of a definition.
+    - `databases`: the last definition of each database that was created or altered.
+    - `dropped`: when databases were dropped.
     """
+
+    tables: list[tuple[int, int, int, bytes | None]] = []
+    databases: dict[int, DatabaseInfo] = {}
     dropped: dict[int, int] = {}
-    changes: list[tuple[int, int, int, bytes | None]] = []
+
+    def events(self, first_databases: dict[int, DatabaseInfo]) -> list[_Event]:
+        """Return the changes of table definitions in time order."""
+        databases = first_databases | self.databases
+        return [
+            _Event(ts, (database_id, table_id), _public_table(databases[database_id], value))
+            for ts, database_id, table_id, value in sorted(self.tables, key=lambda each: each[0])
+            if database_id in databases
+        ]
+
+
+def _read_meta_changes(history: History) -> _MetaChanges:
+    changes = _MetaChanges()
     for each in history.changed(SCHEMAS, SCHEMAS_END):
         name, field = split_hash_key(each.key)
         # The other fields are counters, which can have any number of versions.
@@ -134,18 +188,15 @@ def _read_meta_changes(
         versions = [version for version in each.versions if not version.is_lock]
         if name == b"DBs" and versions:
             id = int(field.removeprefix(b"DB:"))
-            databases.update((id, read_database(one.value)) for one in versions if one.value)
+            changes.databases.update(
+                (id, read_database(one.value)) for one in versions if one.value
+            )
             if versions[-1].value is None:
-                dropped[id] = versions[-1].commit_ts
+                changes.dropped[id] = versions[-1].commit_ts
         elif field.startswith(b"Table:"):
             ids = int(name.removeprefix(b"DB:")), int(field.removeprefix(b"Table:"))
-            changes += ((version.commit_ts, *ids, version.value) for version in versions)
-    events = [
-        _Event(ts, (database_id, table_id), _public_table(databases[database_id], value))
-        for ts, database_id, table_id, value in sorted(changes, key=lambda change: change[0])
-        if database_id in databases
-    ]
-    return events, dropped
+            changes.tables += ((version.commit_ts, *ids, version.value) for version in versions)
+    return changes
 
 
 def _public_table(database: DatabaseInfo, value: bytes | None) -> TableInfo | None:

@@ -27,7 +27,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
 from bkctl.repository.read.repaired_chain import Replacement
-from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end
+from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -218,11 +218,13 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
     is_plain = any(map(_has_plain_keys, chain.backups))
     try:
         schemas = SchemaReader(partial(pairs_of_chain, layers))
-        tables = () if is_plain else tuple(tables_at_end(schemas, chain.backups[-1].backup_dir))
+        newest = chain.backups[-1].backup_dir
+        tables = () if is_plain else tuple(tables_at_end(schemas, newest, request.tables))
+        has_schemas = tables or schemas.databases or any(tables_named_in(newest))
     except CorruptionError as e:
         advice = "" if request.skips_damaged else f"; with --to, {SKIP_DAMAGED_ADVICE}"
         raise DamagedBackupError(f"cannot read the table schemas for --filter: {e}{advice}") from e
-    if not (tables or schemas.databases):
+    if not has_schemas:
         raise UsageError(
             f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "
             "Select keys with --start-key and --end-key instead"

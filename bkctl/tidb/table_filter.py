@@ -65,6 +65,10 @@ class TableFilter(Struct, frozen=True):
                 return rule.takes
         return False
 
+    def may_take_from(self, database: str) -> bool:
+        """Return False if the filter selects no table of a database, whatever the table's name."""
+        return any(rule.takes and rule.database.search(database) for rule in self.rules)
+
 
 def _from_file(path: Path) -> list[_Rule]:
     try:

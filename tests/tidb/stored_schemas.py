@@ -34,7 +34,7 @@ class StoredSchemas:
     def archived(self, name: str) -> Document:
         """Return the TableInfo of a table with its counters."""
         reader = self.reader()
-        reader.read_counters()
+        reader.read_counters(reader.all_tables(keep_unreadable=True))
         return reader.table_info_with_counters(
             next(each for each in reader.all_tables() if each.name == name)
         )

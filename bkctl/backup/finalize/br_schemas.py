@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from operator import xor
 from typing import TYPE_CHECKING
 
@@ -34,7 +35,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, to_json
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo, to_json
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
 
@@ -186,7 +187,7 @@ def describe_tables(
 class _SchemaCollector:
     """A builder of the table schemas and file lists that br expects in backupmeta.
 
-    It processes one table at a time, to limit memory use.
+    It parses one table at a time, to limit memory use.
     """
 
     def __init__(
@@ -210,7 +211,6 @@ class _SchemaCollector:
         """Build the metadata of all non-system tables; return None if every table had to be
         omitted.
         """
-        self._schemas.read_counters()
         listed = self._meta_writer.open(SCHEMAS)
         table_file_names: set[str] = set()
         # Empty databases stay in backupmeta itself: not every br version reads them, and `list`
@@ -244,20 +244,26 @@ class _SchemaCollector:
 
         An empty database also gets a Schema message.
         """
+        wanted = self._wanted
+        tables: dict[int, list[TableInfo]] = {}
+        named = Needed.for_filter(wanted)
+        needed = Needed(lambda each: not each.is_system and named.database(each), named.table)
+        for table in self._schemas.all_tables(needed):
+            if wanted is None or table.matches(wanted):
+                tables.setdefault(table.database.id, []).append(table)
+        self._schemas.read_counters(chain.from_iterable(tables.values()))
         for database in self._schemas.databases:
             if database.is_system:
                 continue
             about = to_json(database.document)
-            is_empty = True
-            for table in self._schemas.tables(database):
-                is_empty = False
-                if self._wanted and not self._wanted.takes(database.name, table.name):
-                    continue
+            for table in tables.get(database.id, ()):
                 if not all(map(self._covers, table.physical_ids)):
                     self.missing.append(f"{database.name}.{table.name}")
                     continue
                 files = self._table_files(table)
-                document, option = for_br_restore(self._schemas.table_info_with_counters(table))
+                # A copy, because a table keeps its parsed definition in memory.
+                counted = self._schemas.table_info_with_counters(structs.replace(table))
+                document, option = for_br_restore(counted)
                 if option:
                     name = quoted(database.name, table.name)
                     self.statements.append(f"ALTER TABLE {name} {option}")
@@ -271,7 +277,7 @@ class _SchemaCollector:
                     ),
                     files,
                 )
-            if is_empty and self._wanted is None:
+            if wanted is None and database.id not in tables:
                 yield backup_pb2.Schema(db=about), []
 
     def _covers(self, table_id: int) -> bool:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from bkctl.history.model import History
     from bkctl.history.schemas import PhysicalTable
     from bkctl.storage.url import StorageSpec
+    from bkctl.tidb.table_filter import TableFilter
 
 HELP = """\
 Prints one line per transaction and DDL statement that was committed after --start-ts and up to
@@ -105,7 +106,8 @@ def changes(
     spec = None if to is None else _check_destination(to, sources)
     with open_history(sources, start_ts, selection.end_ts) as history:
         selection.check_source(is_net=history.is_net)
-        selected = select_tables(physical_tables(history), wanted)
+        tables = physical_tables(history, wanted or _tables_named_by(row))
+        selected = select_tables(history, tables, wanted)
         raw_key = None
         if row is not None:
             raw_key, selected = _find_row(row, selected)
@@ -162,6 +164,13 @@ def _check_destination(to: str, sources: HistorySources) -> StorageSpec:
     with open_storage(spec) as storage:
         check_empty(spec, storage)
     return spec
+
+
+def _tables_named_by(row: str | None) -> TableFilter | None:
+    """Return a filter for the tables that a row's key may name, or None if it has no name."""
+    from bkctl.tidb.schema.named_keys import filter_for
+
+    return filter_for([row.strip()]) if row and is_named(row, KeyFormat.HEX) else None
 
 
 def _find_row(text: str, tables: Sequence[PhysicalTable]) -> tuple[bytes, list[PhysicalTable]]:

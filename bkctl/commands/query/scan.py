@@ -109,7 +109,7 @@ def scan(
             start, end = keys.resolve_named_range(reader.named_keys(*keys.named))
         else:
             start, end = keys.window_of(None, None, is_raw=reader.newest[1].is_raw_kv)
-        found = _LimitedScan(reader, start, end, limit, salvage)
+        found = _LimitedScan(reader, start, end, limit, salvage, has_names=bool(keys.named))
         if output.json:
             _print_json(found)
         else:
@@ -121,6 +121,7 @@ def scan(
         for each in (uncertain := found.uncertain()):
             log.warning("note", found.tables.describe(each, "uncertain keys"))
         if missing := found.not_covered():
+            found.load_names(missing.ranges[0].start_key, missing.ranges[0].end_key)
             log.warning("not_covered", f"no backup in the chain covers keys {missing}")
         if found.lost or uncertain:
             raise typer.Exit(_PARTIAL)
@@ -142,7 +143,10 @@ class _LimitedScan:
         end: bytes,
         limit: int,
         salvage: ChainSalvage | None,
+        *,
+        has_names: bool,
     ) -> None:
+        self._has_names = has_names
         self._reader, self._start, self._end, self._limit = reader, start, end, limit
         self.backups, self.salvage = reader.backups, salvage
         self.next_key: bytes | None = None
@@ -179,6 +183,11 @@ class _LimitedScan:
         is_raw = self._reader.newest[1].is_raw_kv
         return TablesByKey({} if is_raw else TableNames.of(self._reader.tables()).tables)
 
+    def load_names(self, *keys: bytes) -> None:
+        """Look up the tables of keys that a message will show, if the user wrote table names."""
+        for table_id in filter(None, map(table_of, keys if self._has_names else ())):
+            self._reader.table(table_id)
+
     def uncertain(self) -> list[Loss]:
         """Return the scanned key ranges in which a partial backup may have wrong rows."""
         from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -210,6 +219,7 @@ def _print(found: _LimitedScan) -> None:
     for each in found.read():
         print_lines(page, each)
     for key, end in found.left():
+        found.load_names(key, end)
         again = f"--start-key {_format_key_argument(key)}"
         if end:
             again += f" --end-key {_format_key_argument(end)}"

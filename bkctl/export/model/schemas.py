@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from msgspec import Struct
 
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.table_key_ranges import databases_named_in
+from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, Document, SchemaReader, TableInfo
+from bkctl.tidb.table_filter import TableFilter
 
 
 def _as_stored(table: TableInfo) -> Document:
@@ -16,7 +18,10 @@ def _as_stored(table: TableInfo) -> Document:
 
 
 class Schemas(Struct, frozen=True):
-    """The definitions of all databases, tables and placement policies in the data to export.
+    """The definitions of the databases, tables and placement policies in the data to export.
+
+    If they were read for a table filter, `tables` has only the selected ones. `has_tables` tells
+    whether the data has any table.
 
     `policies` has the JSON definition of each placement policy. `document_of` is a function that
     returns a table's definition as parsed JSON, including the next values of its ID counters, such
@@ -33,6 +38,7 @@ class Schemas(Struct, frozen=True):
     tables: tuple[TableInfo, ...] = ()
     policies: tuple[bytes, ...] = ()
     document_of: Callable[[TableInfo], Document] = _as_stored
+    has_tables: bool = False
     notes: tuple[str, ...] = ()
     loss: str = ""
     is_locked: bool = False
@@ -51,15 +57,18 @@ class BorrowedSchemas(Struct, frozen=True):
     ts: int
 
 
-def read_schemas(schemas: SchemaReader) -> Schemas:
-    """Read all schemas from TiDB's meta keys; raise CorruptionError if they are invalid."""
-    schemas.read_counters()
-    tables = tuple(schemas.all_tables(keep_unreadable=True))
-    policies = tuple(schemas.policies())
-    return Schemas(schemas.databases, tables, policies, schemas.table_info_with_counters)
+def read_schemas(schemas: SchemaReader, wanted: TableFilter | None = None) -> Schemas:
+    """Read the schemas from TiDB's meta keys; raise CorruptionError if they are invalid."""
+    every = partial(schemas.all_tables, keep_unreadable=True)
+    tables = tuple(every() if wanted is None else schemas.matching(wanted))
+    schemas.read_counters(tables)
+    policies, has_tables = tuple(schemas.policies()), bool(tables) or any(every())
+    return Schemas(
+        schemas.databases, tables, policies, schemas.table_info_with_counters, has_tables
+    )
 
 
-def schemas_at_end(chain: ChainReader) -> Schemas:
+def schemas_at_end(chain: ChainReader, wanted: TableFilter | None = None) -> Schemas:
     """Return the TiDB database, table and policy definitions as of the newest backup in `chain`.
 
     They are read from TiDB's meta keys. Backups taken by br have no meta keys, so their definitions
@@ -67,8 +76,9 @@ def schemas_at_end(chain: ChainReader) -> Schemas:
     """
     schemas = SchemaReader(chain.pairs)
     if schemas.databases:
-        return read_schemas(schemas)
+        return read_schemas(schemas, wanted)
     newest, meta = chain.newest
-    tables = tuple(chain.tables())
+    tables = tuple(chain.tables(wanted))
     policies = () if meta.tables is None else meta.tables.policies
-    return Schemas(tuple(databases_named_in(newest)), tables, policies)
+    has_tables = bool(tables) or any(tables_named_in(newest))
+    return Schemas(tuple(databases_named_in(newest)), tables, policies, has_tables=has_tables)

@@ -79,7 +79,9 @@ class ChainContents:
         self.has_plain_keys = has_plain_keys(self._is_raw, self._api_version)
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         with advising_skip_damaged(is_set=salvage is not None):
-            read_own = Schemas if self._is_raw else partial(schemas_at_end, schema_reader)
+            read_own = (
+                Schemas if self._is_raw else partial(schemas_at_end, schema_reader, request.tables)
+            )
             schemas = choose_schemas(request, read_own, meta.cluster_id, self.end_ts)
         is_own = not self._is_raw and request.borrowed is None
         damaged_schemas = reader.damaged(SCHEMA_KEYS) if is_own and schemas.databases else []
@@ -87,7 +89,7 @@ class ChainContents:
             schemas = replace(schemas, may_lack_tables=True)
         if damaged_schemas:
             schemas = replace(schemas, loss=describe_damaged_schemas(damaged_schemas[0].reason))
-        if lost_schemas and request.tables is not None and not schemas.tables:
+        if lost_schemas and request.tables is not None and not schemas.has_tables:
             raise DamagedBackupError(
                 "--filter: cannot select tables, because TiDB's schemas are lost "
                 f"({lost_schemas[0].reason}) and backupmeta has none; omit --filter"

@@ -46,6 +46,7 @@ from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.store.scan.table_cache import Tables
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
@@ -95,7 +96,7 @@ class StoreContents:
             is_cancelled=is_cancelled,
             request=request,
         )
-        read_own = partial(_read_schemas, peek, stores, scope)
+        read_own = partial(_read_schemas, peek, stores, scope, export.tables)
         schemas = choose_schemas(export, read_own, stores.ident.cluster_id, scope.end_ts)
         if request.uncertain or any(_damaged_schemas(found.regions, stores, scope)):
             schemas = replace(schemas, may_lack_tables=not scope.is_raw)
@@ -193,12 +194,12 @@ class StoreContents:
         yield from lines
 
 
-def _read_schemas(peek: _Peek, stores: Stores, scope: Scope) -> Schemas:
+def _read_schemas(peek: _Peek, stores: Stores, scope: Scope, wanted: TableFilter | None) -> Schemas:
     """Read the definitions that TiDB keeps in the stores, with the reader that `peek` opens."""
     if scope.is_raw or not may_have_schemas_in(stores):
         return Schemas()
     with peek() as schemas:
-        return read_schemas(schemas)
+        return read_schemas(schemas, wanted)
 
 
 def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator[str]:

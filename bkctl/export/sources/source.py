@@ -116,7 +116,7 @@ def tables_to_export(
     """
     if is_raw and request.borrowed is not None:
         raise UsageError("--schemas-from does not apply to RawKV data; remove it")
-    if request.tables is not None and not schemas.tables:
+    if request.tables is not None and not schemas.has_tables:
         raise UsageError(
             "--filter: cannot select tables because the source has no TiDB schemas; omit --filter, "
             "or take the schemas from a backup or another store with --schemas-from"

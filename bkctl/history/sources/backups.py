@@ -10,9 +10,11 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import History, KeyHistory, Version
+from bkctl.history.model import History, KeyHistory, Schemas, Version
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.log.base import recovery_point
@@ -21,8 +23,10 @@ from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import (
+    ALL_TABLES,
     DatabaseInfo,
     Document,
+    Needed,
     SchemaReader,
     TableInfo,
     to_json,
@@ -92,15 +96,26 @@ class _Side:
         self.databases, self.tables = reader.databases, list(reader.all_tables())
         self.by_id = {id: table for table in self.tables for id in table.physical_ids}
 
-    def definitions(self) -> dict[bytes, Document]:
-        """Map the meta key of each database and table to its definition, without counters."""
-        found = {
-            hash_range(b"DBs", b"DB:%d" % each.id)[0]: each.document for each in self.databases
+    def definitions(self) -> dict[bytes, DatabaseInfo | TableInfo]:
+        """Return each database and table by its meta key."""
+        found: dict[bytes, DatabaseInfo | TableInfo] = {
+            hash_range(b"DBs", b"DB:%d" % each.id)[0]: each for each in self.databases
         }
         for table in self.tables:
-            key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-            found[key] = {name: v for name, v in table.document.items() if name not in _COUNTERS}
+            found[hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]] = table
         return found
+
+
+def _document(definition: DatabaseInfo | TableInfo | None) -> Document | None:
+    """Return a parsed definition without counters."""
+    if not isinstance(definition, TableInfo):
+        return None if definition is None else definition.document
+    # A copy, because a table keeps its parsed definition in memory.
+    return {name: v for name, v in replace(definition).document.items() if name not in _COUNTERS}
+
+
+def _json(document: Document | None) -> bytes | None:
+    return None if document is None else to_json(document)
 
 
 class _NetHistory:
@@ -118,7 +133,7 @@ class _NetHistory:
         )
 
     def _was_altered(self, table: TableInfo) -> bool:
-        ts = table.document.get("update_timestamp")
+        ts = replace(table).document.get("update_timestamp")
         return isinstance(ts, int) and ts > self.start_ts
 
     @cached_property
@@ -139,8 +154,8 @@ class _NetHistory:
             )
         return list(dict.fromkeys(notes))
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
-        return self._old.databases, self._old.tables
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
+        return self._old.databases, iter(self._old.tables)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         wanted = KeySet.of([KeyRange(start, end)]) - self._dropped
@@ -177,8 +192,9 @@ class _NetHistory:
         wanted = KeySet((keys,))
         for key in sorted(old.keys() | new.keys()):
             if key in wanted and old.get(key) != new.get(key):
-                before, after = (to_json(side[key]) if key in side else None for side in (old, new))
-                yield key, before, after
+                before, after = _document(old.get(key)), _document(new.get(key))
+                if before != after:
+                    yield key, _json(before), _json(after)
 
     def _differences(self, keys: KeyRange) -> _Differences:
         old, new = self._old.chain, self._new.chain

@@ -17,7 +17,7 @@ from bkctl.backup.plan.tidb_safe_point import parse_time
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError, CorruptionError, UsageError
-from bkctl.history.model import KeyHistory
+from bkctl.history.model import KeyHistory, Schemas
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point, holding_gc
 from bkctl.history.sources.time_range import limit_end
@@ -26,7 +26,7 @@ from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.security import Tls
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
@@ -59,12 +59,15 @@ class ClusterHistory:
         self._pd, self._raw = pd, StoreClient(pd, is_raw=True)
         self._locks = ClusterLocks(pd, end_ts, notify)
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         self._locks.clear(SCHEMAS, SCHEMAS_END)
         reader = self._schemas_at(self.start_ts)
-        tables = tuple(reader.all_tables(keep_unreadable=True))
-        check_safe_point(self._pd.gc_safe_point(), self.start_ts)
-        return reader.databases, tables
+
+        def tables() -> Iterator[TableInfo]:
+            yield from reader.all_tables(needed, keep_unreadable=True)
+            check_safe_point(self._pd.gc_safe_point(), self.start_ts)
+
+        return reader.databases, tables()
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         self._locks.clear(start, end)

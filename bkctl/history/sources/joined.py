@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from bkctl.history.model import History, KeyHistory
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+from bkctl.history.model import History, KeyHistory, Schemas
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
 
 
 class JoinedHistory:
@@ -27,8 +27,8 @@ class JoinedHistory:
     def notes(self) -> Sequence[str]:
         return [*self._earlier.notes, *self._later.notes]
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
-        return self._earlier.schemas()
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
+        return self._earlier.schemas(needed)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         later = self._later.changed(start, end)

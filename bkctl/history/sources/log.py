@@ -20,18 +20,18 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History, KeyHistory, Version
+from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History, KeyHistory, Schemas, Version
 from bkctl.mvcc.format.write import LOCK
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.log.backup import LogBackup
 from bkctl.repository.log.base import open_base, recovery_point, replay_start
-from bkctl.repository.log.schemas import ids_created_after, schemas_at
+from bkctl.repository.log.schemas import ids_created_after, schema_reader_at
 from bkctl.repository.log.versions import LogVersion
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, TablePart, table_of
 
 if TYPE_CHECKING:
@@ -96,8 +96,8 @@ class _LogHistory:
             )
         return notes
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
-        return self._schemas
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
+        return self._schemas.databases, self._schemas.all_tables(needed)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         start_ts = self.start_ts
@@ -130,8 +130,8 @@ class _LogHistory:
                 yield KeyHistory(key, before if is_known else base_value(key), rest or versions)
 
     @cached_property
-    def _schemas(self) -> tuple[list[DatabaseInfo], list[TableInfo]]:
-        return schemas_at(self._chain, self._log, self.start_ts, self._work_dir)
+    def _schemas(self) -> SchemaReader:
+        return schema_reader_at(self._chain, self._log, self.start_ts, self._work_dir)
 
     @cached_property
     def _new_keys(self) -> KeySet:
@@ -139,10 +139,11 @@ class _LogHistory:
 
     def _check_needs_no_base(self, key: bytes) -> None:
         """Raise UsageError if a key that the base does not cover may have had a value then."""
-        if key in self._new_keys or (key.startswith(META) and self._schemas[0]):
+        if key in self._new_keys or (key.startswith(META) and self._schemas.databases):
             return
         table_id = table_of(key)
-        names = (each.full_name for each in self._schemas[1] if table_id in each.physical_ids)
+        tables = self._schemas.all_tables()
+        names = (each.full_name for each in tables if table_id in each.physical_ids)
         name = next(names, f"with the ID {table_id}")
         what = f"key {key.hex().upper()}" if table_id is None else f"all rows of the table {name}"
         raise UsageError(
@@ -153,7 +154,8 @@ class _LogHistory:
 
     @cached_property
     def lacks_imports(self) -> bool:
-        jobs = (each for each in self._schemas[1] if each.full_name == "mysql.tidb_import_jobs")
+        system = self._schemas.all_tables(Needed(lambda database: database.name == "mysql"))
+        jobs = (each for each in system if each.name == "tidb_import_jobs")
         return any(
             self._log.has_keys(self._replay_start, self.end_ts, rows.prefix, rows.end)
             for rows in (TablePart(table.id) for table in jobs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
@@ -15,7 +15,7 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import KeyIsLockedError, UsageError
-from bkctl.history.model import KeyHistory
+from bkctl.history.model import KeyHistory, Schemas
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point, holding_gc
 from bkctl.history.sources.store_snapshots import StoreSnapshots
@@ -26,7 +26,7 @@ from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.store.datadir.layout import is_in_use
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.settled_tso import take_settled_tso
 
@@ -60,10 +60,10 @@ class StoreHistory:
         """Release all store snapshots."""
         self._stack.close()
 
-    def schemas(self) -> tuple[Sequence[DatabaseInfo], Sequence[TableInfo]]:
+    def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         read = partial(visible_pairs, ts=self.start_ts)
         reader = SchemaReader(partial(self._read, read=read, skips_unchanged=False))
-        return reader.databases, tuple(reader.all_tables(keep_unreadable=True))
+        return reader.databases, reader.all_tables(needed, keep_unreadable=True)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         work_dir = self._request.source.work_dir

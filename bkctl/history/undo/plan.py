@@ -14,6 +14,7 @@ from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo.decide import LaterWrites, Row, decide
 from bkctl.history.undo.statements import TableStatements
 from bkctl.history.undo.steps import Conflict, Plan
+from bkctl.tidb.schema.table_info import read_foreign_keys
 from bkctl.tidb.table_filter import TableFilter
 
 
@@ -70,10 +71,10 @@ def plan_undo(
 
     `check_live` returns why the running TiDB's table differs from its newest known definition.
     """
-    tables = physical_tables(history)
+    tables = physical_tables(history, wanted, with_foreign_keys=True)
     # TRUNCATE and PARTITION BY replace a table by another one of the same name.
     by_name: dict[str, list[PhysicalTable]] = {}
-    for table in select_tables(tables, wanted):
+    for table in select_tables(history, tables, wanted):
         by_name.setdefault(table.definitions[-1].info.full_name, []).append(table)
     for name, parts in by_name.items():
         # A row can move between partitions, so a table is reverted entirely or not at all.
@@ -222,9 +223,7 @@ def _foreign_key_notes(tables: Sequence[PhysicalTable], plan: Plan) -> Iterator[
     changed = {name.lower() for name, counts in plan.counts.items() if counts}
     definitions = {table.definitions[-1].info.id: table.definitions[-1] for table in tables}
     for each in definitions.values():
-        if not each.info.document.get("fk_info"):
-            continue
-        for key in each.model.foreign_keys:
+        for key in read_foreign_keys(each.info):
             parent = f"{key.database.text or each.info.database.name}.{key.table.text}"
             if key.is_enforced and changed & {parent.lower(), each.info.full_name.lower()}:
                 yield (

@@ -79,24 +79,29 @@ class KeySet(Struct, frozen=True):
         return KeySet.of((*self.ranges, *other.ranges))
 
     def __sub__(self, other: KeySet) -> KeySet:
-        return KeySet(tuple(_ranges(_without(_intervals(self.ranges), other))))
+        if not self.ranges:
+            return self
+        holes = other._near(KeyRange(self.ranges[0].start_key, self.ranges[-1].end_key))
+        return KeySet(tuple(_ranges(_without(_intervals(self.ranges), holes))))
 
     def __and__(self, other: KeySet) -> KeySet:
-        return self - (self - other)
+        smaller, larger = (self, other) if len(self.ranges) <= len(other.ranges) else (other, self)
+        return smaller - (smaller - larger)
 
     def __contains__(self, raw_key: bytes) -> bool:
-        return any(
-            each.start_key <= raw_key and (not each.end_key or raw_key < each.end_key)
-            for each in self.ranges
-        )
+        return self.has(KeyRange(raw_key, raw_key + b"\0"))
 
     def within(self, keys: KeyRange) -> KeySet:
         """Return the keys of this set that are in the key range `keys`."""
+        return self._near(keys) & KeySet.of([keys])
+
+    def _near(self, keys: KeyRange) -> KeySet:
+        """Return the ranges that may overlap `keys`, using binary search."""
         first = max(0, bisect_right(self.ranges, keys.start_key, key=_range_start) - 1)
         last = len(self.ranges)
         if keys.end_key:
             last = bisect_left(self.ranges, keys.end_key, key=_range_start)
-        return KeySet(self.ranges[first:last]) & KeySet.of([keys])
+        return KeySet(self.ranges[first:last])
 
     def has(self, keys: KeyRange) -> bool:
         """Return whether the set contains the entire key range, using binary search."""

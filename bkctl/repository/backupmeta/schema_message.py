@@ -12,10 +12,11 @@ from msgspec import Struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.repository.backupmeta.proto_fields import iter_fields, take_entry
+from bkctl.repository.backupmeta.proto_fields import iter_fields, parsed, take_entry
 from bkctl.storage.base import check_name
 
 _MAX_SCHEMA_BYTES = 64 << 20
+_SMALL_BYTES = 256 << 10
 _TABLE, _STATS, _STATS_INDEX = 2, 7, 8
 
 
@@ -44,6 +45,16 @@ class SchemaEntry(Struct, frozen=True):
 
 def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
     """Read one table or database schema from backupmeta, up to the stream offset `end`."""
+    if (size := end - stream.position) <= _SMALL_BYTES:
+        # Parsing a message at once is ten times faster than reading its fields from the stream.
+        data = stream.take(size)
+        message = parsed(backup_pb2.Schema, data, where)
+        objects = tuple(_stats_object(each, where) for each in message.stats_index if each.name)
+        if message.stats or message.stats_index:
+            message.ClearField("stats")
+            message.ClearField("stats_index")
+            data = message.SerializeToString(deterministic=True)
+        return SchemaEntry(data, bool(message.table), objects)
     kept = bytearray()
     has_table = False
     statistics: list[StatsObject] = []

@@ -21,7 +21,7 @@ from bkctl.repository.log.base import replay_start
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
 from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, Records, SchemaReader, TableInfo, to_json
+from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, to_json
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range
 
 _POLICIES = hash_range(b"Policies")
@@ -66,7 +66,7 @@ def base_records(chain: ChainReader) -> Records:
     if has_meta_keys(chain):
         return chain.pairs
     backup_dir = chain.newest[0]
-    rebuilt: dict[bytes, bytes] = {}
+    rebuilt: dict[bytes, bytes | TableInfo] = {}
     for database in databases_named_in(backup_dir):
         # This restores the names of the system databases, which br changes.
         name = {"O": database.name, "L": database.name.lower()}
@@ -74,8 +74,15 @@ def base_records(chain: ChainReader) -> Records:
         rebuilt[key] = to_json({**database.document, "db_name": name})
     for table in tables_named_in(backup_dir):
         key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-        rebuilt[key] = table.stored
-    return _overlaid(lambda start, end: iter(()), rebuilt)
+        rebuilt[key] = table
+    keys = sorted(rebuilt)
+
+    def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for key in _between(keys, start, end):
+            value = rebuilt[key]
+            yield key, value if isinstance(value, bytes) else value.stored
+
+    return records
 
 
 def schema_reader_at(
@@ -95,15 +102,7 @@ def schema_reader_at(
         for version in log.versions(replay_start(chain, log), ts, *keys, work_dir)
         if not version.is_lock
     }
-    return SchemaReader(_overlaid(base_records(chain), changes))
-
-
-def schemas_at(
-    chain: ChainReader, log: LogBackup, ts: int, work_dir: Path | None = None
-) -> tuple[list[DatabaseInfo], list[TableInfo]]:
-    """Return TiDB's databases and tables as of `ts`, including those that are not public."""
-    reader = schema_reader_at(chain, log, ts, work_dir)
-    return list(reader.databases), list(reader.all_tables())
+    return SchemaReader(overlaid(base_records(chain), changes))
 
 
 def ids_created_after(chain: ChainReader, log: LogBackup, work_dir: Path | None = None) -> set[int]:
@@ -126,12 +125,16 @@ def ids_created_after(chain: ChainReader, log: LogBackup, work_dir: Path | None 
     return created
 
 
-def _overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:
+def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
+    return keys[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
+
+
+def overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:
+    """Return a reader of the pairs in `base` after `changes`, in which None is a delete."""
     keys = sorted(changes)
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        within = keys[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
-        newer = ((key, changes[key]) for key in within)
+        newer = ((key, changes[key]) for key in _between(keys, start, end))
         merged = heapq.merge(newer, base(start, end), key=itemgetter(0))
         for key, found in groupby(merged, itemgetter(0)):
             if (value := next(found)[1]) is not None:

@@ -22,7 +22,7 @@ from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, newest_pairs
@@ -70,7 +70,8 @@ class _Files:
     def between(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
         """Yield the files that overlap the key range [start, end)."""
         first = bisect_right(self._files, start, key=_file_start_key) - 1
-        for file in self._files[max(0, first) :]:
+        for number in range(max(0, first), len(self._files)):
+            file = self._files[number]
             if end and file.start_key >= end:
                 return
             file_end = file.keys.end_key
@@ -112,9 +113,7 @@ class BackupSnapshot:
         Deleted keys are skipped. Raise CorruptionError if a file is corrupt, and StorageError if it
         cannot be read.
         """
-        for version in self.versions(start, end):
-            if version.value is not None:
-                yield version.key, version.value
+        return pairs_of_chain([(self, ALL_KEYS)], start, end)
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
         for file in self._writes.between(start, end):
@@ -227,14 +226,13 @@ class RawSnapshot:
         return Version(raw_key, found.value, ts, expiry=found.expiry)
 
 
-def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
+def pairs_of_chain(layers: Sequence[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
     """Yield the key-value pairs in [start, end) that restoring a backup chain would produce.
 
     `layers` are the backups, oldest first, each with the set of keys to read from it.
     """
-    for _, version in versions_of_chain(layers, start, end):
-        if version.value is not None:
-            yield version.key, version.value
+    for batch in batches_of_chain(layers, start, end) if layers else ():
+        yield from zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
 
 
 def batches_of_chain(

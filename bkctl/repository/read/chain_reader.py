@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.named_keys import NamedKeys
+    from bkctl.tidb.table_filter import TableFilter
 
 
 class KeyState(str, Enum):
@@ -206,10 +207,10 @@ class ChainReader:
         with self._reporting_corruption():
             yield from batches_of_chain(self._usable_layers(), start, end)
 
-    def tables(self) -> list[TableInfo]:
-        """Return TiDB's tables as of the end of the chain."""
+    def tables(self, wanted: TableFilter | None = None) -> list[TableInfo]:
+        """Return TiDB's tables as of the end of the chain, or only the `wanted` ones."""
         with self._reporting_corruption():
-            return list(tables_at_end(self._schemas(), self._layers[-1].backup_dir))
+            return list(tables_at_end(self._schemas(), self._layers[-1].backup_dir, wanted))
 
     def table(self, table_id: int) -> TableInfo | None:
         """Return the table or partitioned table that has this physical ID, or None."""

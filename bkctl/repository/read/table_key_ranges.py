@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.tidb.schema.meta_reader import (
+    ALL_TABLES,
     DatabaseInfo,
+    Needed,
     SchemaReader,
     TableInfo,
     read_database,
@@ -27,7 +31,9 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-def tables_named_in(backup_dir: BackupDir, limit: int | None = None) -> Iterator[TableInfo]:
+def tables_named_in(
+    backup_dir: BackupDir, limit: int | None = None, needed: Needed = ALL_TABLES
+) -> Iterator[TableInfo]:
     """Iterate over the tables in a backup's metadata, reading at most `limit` bytes of schemas.
 
     Raise CorruptionError for invalid schemas, or StorageError.
@@ -41,18 +47,16 @@ def tables_named_in(backup_dir: BackupDir, limit: int | None = None) -> Iterator
                 return
             yield entry.encoded
 
-    return tables_in(within_limit(), backup_dir.where)
+    return tables_in(within_limit(), backup_dir.where, needed)
 
 
-def tables_in(schemas: Iterable[bytes], where: str) -> Iterator[TableInfo]:
-    """Yield the tables that backupmeta's encoded schema entries describe.
-
-    Entries that describe an empty database are skipped.
-    """
-    for encoded in schemas:
-        schema = parsed(backup_pb2.Schema, encoded, where)
-        if schema.table:
-            yield read_table(read_database(schema.db), schema.table)
+def tables_in(
+    schemas: Iterable[bytes], where: str, needed: Needed = ALL_TABLES
+) -> Iterator[TableInfo]:
+    """Yield the `needed` tables that backupmeta's encoded entries describe."""
+    for database, table in _definitions(schemas, where):
+        if table and needed.database(database) and not needed.rules_out(database, table):
+            yield read_table(database, table)
 
 
 def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
@@ -60,22 +64,32 @@ def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
 
     Raise CorruptionError for invalid schemas, or StorageError.
     """
-    found: dict[int, DatabaseInfo] = {}
-    for entry in schema_entries(backup_dir):
-        schema = parsed(backup_pb2.Schema, entry.encoded, backup_dir.where)
-        if schema.db:
-            database = read_database(schema.db)
-            found[database.id] = database
-    return list(found.values())
+    found = _definitions((each.encoded for each in schema_entries(backup_dir)), backup_dir.where)
+    return list({database.id: database for database, _ in found}.values())
 
 
-def tables_at_end(schemas: SchemaReader, newest: BackupDir) -> Iterator[TableInfo]:
-    """Iterate over the TiDB tables that exist at the end timestamp of a backup chain.
+def _definitions(schemas: Iterable[bytes], where: str) -> Iterator[tuple[DatabaseInfo, bytes]]:
+    """Yield each entry's database, and its table's JSON, which is empty for an empty database."""
+    database_of = cache(read_database)
+    for encoded in schemas:
+        schema = parsed(backup_pb2.Schema, encoded, where)
+        if schema.db or schema.table:
+            yield database_of(schema.db), schema.table
+
+
+def tables_at_end(
+    schemas: SchemaReader, newest: BackupDir, wanted: TableFilter | None = None
+) -> Iterator[TableInfo]:
+    """Iterate over the TiDB tables at the end of a backup chain, or only over the `wanted` ones.
 
     The tables are read from the TiDB meta keys in the chain. Backups taken by br have no meta keys,
     so their tables are read from the backup metadata.
     """
-    return schemas.all_tables() if schemas.databases else tables_named_in(newest)
+    needed = Needed.for_filter(wanted)
+    found = (
+        schemas.all_tables(needed) if schemas.databases else tables_named_in(newest, None, needed)
+    )
+    return (table for table in found if wanted is None or table.matches(wanted))
 
 
 def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
@@ -83,13 +97,12 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
 
     These are the keys of the selected tables, the keys of mysql.tidb, and all TiDB meta keys.
     """
-    keys = keys_of_tables(schemas.all_tables(), wanted)
-    with_settings = TableFilter.parse([*wanted.texts, "mysql.tidb"])
-    return (
-        keys
-        | keys_of_tables(schemas.all_tables(), with_settings)
-        | KeySet((KeyRange(META, META_END),))
+    keys = keys_of_tables(schemas.all_tables(Needed.for_filter(wanted)), wanted)
+    settings = TableFilter.parse(["mysql.tidb"])
+    found = (
+        each for each in schemas.all_tables(Needed.for_filter(settings)) if each.matches(settings)
     )
+    return keys | keys_of_ids(each.id for each in found) | KeySet((KeyRange(META, META_END),))
 
 
 def tables_of_files(

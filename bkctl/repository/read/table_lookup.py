@@ -10,11 +10,13 @@ search by name does not need one, because the name identifies the database.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from bkctl.repository.read.table_key_ranges import tables_in, tables_named_in
-from bkctl.tidb.schema.named_keys import NamedKeys, may_be_in
+from bkctl.tidb.schema.meta_reader import Needed
+from bkctl.tidb.schema.named_keys import NamedKeys, filter_for, may_be_in
 from bkctl.tidb.schema.table_names import TableNames
 
 if TYPE_CHECKING:
@@ -44,7 +46,7 @@ class ChainTables:
         """
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
-        self._unread = self._read()
+        self._unread: Iterator[TableInfo] = self._read()
         self.is_cut = False
         self.names = TableNames()
 
@@ -69,11 +71,17 @@ class ChainTables:
         `texts` are the keys as the user typed them. The tables that they name are looked up in the
         backup chain. Raise UsageError if the backup has no TiDB schemas.
         """
+        neighbors = Needed(lambda database: may_be_in(database.name, texts))
         if self._notes is None or self._schemas.databases:
-            names = NamedKeys.read(self._schemas, texts)
+            names, others = (
+                NamedKeys.read(self._schemas, texts),
+                self._schemas.all_tables(neighbors),
+            )
         else:
-            found = tables_named_in(self._newest)
-            names = NamedKeys(each for each in found if may_be_in(each.database.name, texts))
+            read = partial(tables_named_in, self._newest, None)
+            names, others = NamedKeys(read(Needed.for_filter(filter_for(texts)))), read(neighbors)
+        # A scan can go on into other tables of these databases, which are read without a limit.
+        self._unread = chain(others, self._unread)
         for table in names.tables:
             self._keep(table)
         return names

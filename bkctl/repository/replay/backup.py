@@ -256,7 +256,7 @@ class _Replayer:
                 UncoveredKeys(keys, 0, "not selected") for keys in (others - selected).ranges
             )
         with temp_file_errors(folder.parent):
-            self._finalize(folder, files.files, covered, uncovered)
+            self._finalize(folder, files.files, covered, uncovered, selected)
         return Replay(
             replace(request.storage, overlay=str(folder)),
             folder.name,
@@ -294,6 +294,7 @@ class _Replayer:
         files: Sequence[BackupFile],
         covered: Iterable[CoveredKeys],
         uncovered: Iterable[UncoveredKeys],
+        selected: KeySet,
     ) -> None:
         """Write the metadata that links the backup to its base."""
         base, end_ts = self._base.chain.backups[-1], self._log.end_ts
@@ -304,7 +305,7 @@ class _Replayer:
             end_version=end_ts,
             backup_size=sum(file.size for file in files),
             br_version=REPLAYED_TABLES if self._is_of_br else REPLAYED,
-            tables=self._table_notes(folder, base.meta),
+            tables=self._table_notes(folder, base.meta, selected),
         )
         data = encode_meta(meta)
         covered = sorted(covered, key=lambda each: each.keys.start_key)
@@ -334,7 +335,7 @@ class _Replayer:
         (folder / REPORT_NAME).write_bytes(report.to_json())
         (folder / META_NAME).write_bytes(data)
 
-    def _table_notes(self, folder: Path, base: BackupMeta) -> TableNotes | None:
+    def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
         """Return the schemas for backupmeta, which are needed only if there are no meta keys."""
         collations = base.tables.new_collations if base.tables else ""
         if not self._is_of_br:
@@ -344,7 +345,7 @@ class _Replayer:
             (folder / name).write_bytes(data)
 
         entries = MetaWriter(write).open(SCHEMAS)
-        for message in schema_messages(self._schemas, self._tables):
+        for message in schema_messages(self._schemas, self._tables, selected):
             entries.add(message)
         entries.close()
         return TableNotes(

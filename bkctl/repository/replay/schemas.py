@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from typing import TypedDict
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
-from bkctl.repository.log.schemas import base_records
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.repository.log.schemas import base_records, overlaid
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.replay.versions import LogWindow
 from bkctl.tidb.schema.counters import stored_counters
@@ -25,6 +28,20 @@ class _Policy(Struct, frozen=True):
     id: int
 
 
+class _CounterFields(TypedDict, total=False):
+    """The fields of a TableInfo that `stored_counters` reads."""
+
+    auto_inc_id: object
+    auto_inc_id_extra: object
+    auto_rand_id: object
+    auto_id_cache: object
+    sequence: object
+    version: object
+
+
+_COUNTER_FIELDS = msgspec.json.Decoder(_CounterFields)
+
+
 def schemas_after(
     base: ChainReader, br_tables: Sequence[TableInfo], log: LogWindow
 ) -> SchemaReader:
@@ -32,22 +49,11 @@ def schemas_after(
 
     `br_tables` are the tables of the base backup if br took it.
     """
-    ranges, in_base = ((SCHEMAS, SCHEMAS_END), _POLICIES), base_records(base)
-    values = {key: value for keys in ranges for key, value in in_base(*keys)}
-    values.update(_counters_and_policies(base, br_tables) if br_tables else ())
-    for keys in ranges:
-        for version in log.newest(*keys):
-            if version.value is None:
-                values.pop(version.key, None)
-            else:
-                values[version.key] = version.value
-    ordered = sorted(values)
-
-    def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for key in ordered[bisect_left(ordered, start) : bisect_left(ordered, end)]:
-            yield key, values[key]
-
-    return SchemaReader(records)
+    changes: dict[bytes, bytes | None] = {}
+    changes.update(_counters_and_policies(base, br_tables) if br_tables else ())
+    for keys in ((SCHEMAS, SCHEMAS_END), _POLICIES):
+        changes.update((version.key, version.value) for version in log.newest(*keys))
+    return SchemaReader(overlaid(base_records(base), changes))
 
 
 def _counters_and_policies(
@@ -55,8 +61,7 @@ def _counters_and_policies(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the ID counters and placement policies in br's backupmeta as TiDB's meta keys."""
     for table in tables:
-        # A copy, because a table keeps its parsed definition in memory.
-        for kind, value in stored_counters(replace(table).document).items():
+        for kind, value in stored_counters(_COUNTER_FIELDS.decode(table.stored)).items():
             yield _field(b"DB:%d" % table.database.id, kind, table.id), b"%d" % value
     backup_dir, meta = base.newest
     for policy in meta.tables.policies if meta.tables else ():
@@ -73,11 +78,20 @@ def _field(key: bytes, kind: bytes, number: int) -> bytes:
     return hash_range(key, b"%b:%d" % (kind, number))[0]
 
 
-def schema_messages(schemas: SchemaReader, tables: Sequence[TableInfo]) -> Iterator[bytes]:
-    """Yield backupmeta's entries for all databases and for `tables`, with their ID counters."""
-    schemas.read_counters()
+def schema_messages(
+    schemas: SchemaReader, tables: Sequence[TableInfo], selected: KeySet
+) -> Iterator[bytes]:
+    """Yield backupmeta's entries for all databases and for `tables`.
+
+    Only the tables with `selected` keys get their ID counters, because that is slow.
+    """
+    counted = {each.id: each for each in tables if keys_of_ids(each.physical_ids) & selected}
+    schemas.read_counters(counted.values())
     for table in tables:
-        document = to_json(schemas.table_info_with_counters(replace(table)))
+        document = table.stored
+        if table.id in counted:
+            # A copy, because a table keeps its parsed definition in memory.
+            document = to_json(schemas.table_info_with_counters(replace(table)))
         yield _message(table.database, document)
     used = {table.database.id for table in tables}
     yield from (_message(each, b"") for each in schemas.databases if each.id not in used)

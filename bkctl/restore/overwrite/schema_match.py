@@ -110,9 +110,8 @@ def _has_tidb_data(chain: ChainReader) -> bool:
 
 def _select_user_tables(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:
     """Yield the backup's tables that store rows and match `wanted`, without system tables."""
-    for table in chain.tables():
-        is_wanted = wanted is None or wanted.takes(table.database.name, table.name)
-        if is_wanted and has_rows(table) and not table.database.is_system:
+    for table in chain.tables(wanted):
+        if has_rows(table) and not table.database.is_system:
             yield table
 
 

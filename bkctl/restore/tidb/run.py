@@ -44,7 +44,7 @@ from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild, moved_p
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.tidb.row.collations import new_collations
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.table_info import Table, read_model
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import table_prefix
@@ -313,14 +313,10 @@ class _TableRestore:
     def _read_created(self) -> Iterator[tuple[ChosenTable, Table]]:
         """Yield each created table and sequence with its metadata in the target cluster."""
         schemas = SchemaReader(Reader(_LAYOUT, self._pd, self._pd.tso()).pairs)
-        schemas.read_counters()
         wanted = {each.new_name[0].lower() for each in self._chosen}
-        existing = {
-            (database.name.lower(), table.name.lower()): table
-            for database in schemas.databases
-            if database.name.lower() in wanted
-            for table in schemas.tables(database)
-        }
+        tables = schemas.all_tables(Needed(lambda database: database.name.lower() in wanted))
+        existing = {(each.database.name.lower(), each.name.lower()): each for each in tables}
+        schemas.read_counters(existing.values())
         for each in self._tables.remaining:
             if each.table.view is not None:
                 continue

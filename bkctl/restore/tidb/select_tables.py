@@ -70,16 +70,15 @@ def choose_tables(
     Raise UsageError if no table matches, if a system table is not renamed, or if a rule in
     `renames` matches nothing. Raise CorruptionError if the schemas cannot be read.
     """
-    schemas.read_counters()
     read_document: Callable[[TableInfo], Document]
     if schemas.databases:
-        tables, read_document = (
-            schemas.all_tables(keep_unreadable=True),
-            schemas.table_info_with_counters,
-        )
+        found, read_document = list(schemas.matching(wanted)), schemas.table_info_with_counters
+        schemas.read_counters(found)
     else:  # Backups taken by br have the counters in their schemas.
-        tables, read_document = tables_at_end(schemas, newest), lambda table: table.document
-    found = [table for table in tables if table.matches(wanted)]
+        found, read_document = (
+            list(tables_at_end(schemas, newest, wanted)),
+            lambda one: one.document,
+        )
     if not found:
         raise UsageError(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter in the backup. "

@@ -16,18 +16,20 @@ package, and BuildBackupSchemas in br/pkg/backup/client.go.
 from __future__ import annotations
 
 import json
+import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 
+import lz4.block
 from msgspec import Struct, structs
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.counters import KINDS, with_counters
-from bkctl.tidb.schema.table_info_header import PUBLIC, Named, read_head, read_name
+from bkctl.tidb.schema.table_info_header import PUBLIC, Named, peek_name, read_head, read_name
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, field_of, hash_range
+from bkctl.tidb.tablecodec import field_of, hash_range
 
 Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the key-value pairs of one snapshot in a raw user key range [start, end), in order."""
@@ -39,6 +41,9 @@ _RENAMED = "__TiDB_BR_Temporary_"
 _DATABASES, _POLICIES = b"DBs", b"Policies"
 _TABLE = b"Table:"
 _MAX_VALUES = 1 << 21
+# For more databases than this, one scan of all of them is faster than a scan of each.
+_MOST_SCANS = 32
+_FIRST_DATABASE = re.compile(rb'"old_schema_id":\s*(\d+)')
 
 Document = dict[str, object]
 """A DBInfo or TableInfo as parsed JSON, with every field that TiDB stored."""
@@ -57,11 +62,43 @@ class DatabaseInfo(Struct, frozen=True):
         return self.name.lower() in SYSTEM_DATABASES
 
 
+class Needed(Struct, frozen=True):
+    """Tells which tables a command may need, so that the others are not decoded.
+
+    A reader can yield more tables than these.
+
+    - `database`: whether any table of a database may be needed.
+    - `table`: whether a table may be needed, given its database, its ID and name, and its JSON.
+    """
+
+    database: Callable[[DatabaseInfo], bool] = lambda database: True
+    table: Callable[[DatabaseInfo, Named, bytes], bool] | None = None
+
+    @classmethod
+    def for_filter(cls, wanted: TableFilter | None) -> Needed:
+        """Return the tables that a filter may select, or all tables if there is none."""
+        if wanted is None:
+            return cls()
+        return cls(
+            lambda database: wanted.may_take_from(database.name),
+            lambda database, table, _: wanted.takes(database.name, table.name),
+        )
+
+    def rules_out(self, database: DatabaseInfo, stored: bytes) -> bool:
+        """Return whether the beginning of a table's JSON shows that the table is not needed."""
+        if self.table is None or (table := peek_name(stored)) is None:
+            return False
+        return not self.table(database, table, stored)
+
+
+ALL_TABLES = Needed()
+
+
 class TableInfo(Struct, frozen=True, dict=True):
     """A table, SQL view or sequence found in TiDB's metadata.
 
     Fields:
-    - `stored`: its definition as JSON.
+    - `packed`: its JSON definition, compressed, because a cluster can have 100,000s of tables.
     - `partitions`: the partitions' IDs and names; empty if the table is not partitioned.
     - `indexes`: the indexes' IDs and names, except those being added or dropped.
     - `problem`: why the definition cannot be read, or empty. If it is set, only the database
@@ -71,10 +108,15 @@ class TableInfo(Struct, frozen=True, dict=True):
     database: DatabaseInfo
     id: int
     name: str
-    stored: bytes
+    packed: bytes
     partitions: tuple[Named, ...]
     indexes: tuple[Named, ...]
     problem: str = ""
+
+    @property
+    def stored(self) -> bytes:
+        """The table's definition as JSON."""
+        return bytes(lz4.block.decompress(self.packed))
 
     @cached_property
     def document(self) -> Document:
@@ -125,7 +167,6 @@ class SchemaReader:
             _database(_parse(value, field), field) for field, value in self._fields(_DATABASES)
         )
         self._counters: dict[int, dict[bytes, list[int]]] = {}
-        self._counted_databases: set[int] = set()
 
     def policies(self) -> Iterator[bytes]:
         """Yield the PolicyInfo JSON of each placement policy, as br stores it in backupmeta."""
@@ -139,50 +180,56 @@ class SchemaReader:
 
     def tables(self, database: DatabaseInfo) -> Iterator[TableInfo]:
         """Yield the tables of a database in key order."""
-        for raw_key, value in self.records(*_table_info_range(database)):
-            yield _table(database, value, field_of(raw_key, _database_hash_key(database)))
+        return self._tables_of([database], ALL_TABLES, keep_unreadable=False)
 
     def table(self, database: DatabaseInfo, table_id: int) -> TableInfo | None:
         """Return the table with this ID in a database, or None if it does not exist."""
         field = _TABLE + b"%d" % table_id
-        for _, value in self._fields(_database_hash_key(database), field, field + b"\0"):
+        for _, value in self._fields(_database_hash_key(database.id), field, field + b"\0"):
             return _table(database, value, field)
         return None
 
-    def all_tables(self, *, keep_unreadable: bool = False) -> Iterator[TableInfo]:
-        """Yield the tables of all databases, including TiDB's system databases, from a single scan.
+    def all_tables(
+        self, needed: Needed = ALL_TABLES, *, keep_unreadable: bool = False
+    ) -> Iterator[TableInfo]:
+        """Yield the `needed` tables of all databases, including system databases, in key order.
 
         A table whose definition cannot be read raises CorruptionError. With `keep_unreadable`, it
         is yielded instead, with the reason in its `problem` field.
         """
-        ranges = sorted(
-            (*_table_info_range(each), number) for number, each in enumerate(self.databases)
-        )
-        starts = [start for start, _, _ in ranges]
-        read = _table_or_problem if keep_unreadable else _table
-        for raw_key, value in self.records(SCHEMAS, SCHEMAS_END) if ranges else ():
-            _, end, number = ranges[bisect_right(starts, raw_key) - 1]
-            if starts[0] <= raw_key < end:
-                database = self.databases[number]
-                yield read(database, value, field_of(raw_key, _database_hash_key(database)))
+        databases = list(filter(needed.database, self.databases))
+        return self._tables_of(databases, needed, keep_unreadable=keep_unreadable)
 
-    def read_counters(self) -> None:
-        """Load the ID counters, such as AUTO_INCREMENT, of all tables from TiDB's meta keys.
+    def matching(self, wanted: TableFilter) -> Iterator[TableInfo]:
+        """Yield the tables that a filter selects, including those that cannot be read."""
+        found = self.all_tables(Needed.for_filter(wanted), keep_unreadable=True)
+        return (table for table in found if table.matches(wanted))
 
-        All databases are read, because a renamed table can have counters in several.
+    def read_counters(self, tables: Iterable[TableInfo]) -> None:
+        """Load the ID counters, such as AUTO_INCREMENT, of some tables from TiDB's meta keys.
+
+        All databases are read, because a renamed table can have counters in several. TiDB can even
+        keep counting in a table's first database after that was dropped.
         """
-        for database in self.databases:
-            self._read_counters_in(database.id)
+        database_ids = {each.id for each in self.databases}
+        table_ids: set[int] = set()
+        for table in tables:
+            table_ids.add(table.id)
+            database_ids.update(map(int, _FIRST_DATABASE.findall(table.stored)))
+        hashes = [_database_hash_key(each) for each in database_ids - {0}] if table_ids else []
+        self._counters = {}
+        for number, raw_key, value in self._scan([hash_range(key, b"", _TABLE) for key in hashes]):
+            kind, _, table_id = (field := field_of(raw_key, hashes[number])).partition(b":")
+            if kind in KINDS and table_id.isdigit() and int(table_id) in table_ids:
+                table_counters = self._counters.setdefault(int(table_id), {})
+                table_counters.setdefault(kind, []).append(_number(value, field))
 
     def table_info_with_counters(self, table: TableInfo) -> Document:
         """Return a table's definition in the form that br writes to backupmeta.
 
-        It includes ID counters such as AUTO_INCREMENT, and omits indexes that are being added or
-        dropped.
+        It includes the ID counters that `read_counters` has loaded, and omits indexes that are
+        being added or dropped.
         """
-        first_database = _integer(table.document, "old_schema_id")
-        if first_database:  # TiDB can keep counting there after that database was dropped.
-            self._read_counters_in(first_database)
         document = with_counters(table.document, self._counters.get(table.id, {}))
         if "cache_table_status" in document:
             document["cache_table_status"] = 0
@@ -190,15 +237,37 @@ class SchemaReader:
             document["index_info"] = [each for each in indexes if each.get("state") == PUBLIC]
         return document
 
-    def _read_counters_in(self, database_id: int) -> None:
-        if database_id in self._counted_databases:
+    def _tables_of(
+        self, databases: Sequence[DatabaseInfo], needed: Needed, *, keep_unreadable: bool
+    ) -> Iterator[TableInfo]:
+        hashes = [_database_hash_key(each.id) for each in databases]
+        ranges = [hash_range(key, _TABLE, b"Table;") for key in hashes]
+        is_all = len(databases) == len(self.databases) > 1
+        for number, raw_key, value in self._scan(ranges, at_once=is_all):
+            if needed.rules_out(databases[number], value):
+                continue
+            try:
+                table = _table(databases[number], value, b"")
+            except CorruptionError:
+                # Only an error needs the field's name, which is slow to decode.
+                read = _table_or_problem if keep_unreadable else _table
+                table = read(databases[number], value, field_of(raw_key, hashes[number]))
+            yield table
+
+    def _scan(
+        self, ranges: Sequence[tuple[bytes, bytes]], *, at_once: bool = False
+    ) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield the pairs of disjoint key ranges in key order, each with its range's position."""
+        order = sorted(range(len(ranges)), key=ranges.__getitem__)
+        if not at_once and len(ranges) <= _MOST_SCANS:
+            for number in order:
+                yield from ((number, *pair) for pair in self.records(*ranges[number]))
             return
-        for field, value in self._fields(b"DB:%d" % database_id, b"", _TABLE):
-            kind, _, table_id = field.partition(b":")
-            if kind in KINDS and table_id.isdigit():
-                table_counters = self._counters.setdefault(int(table_id), {})
-                table_counters.setdefault(kind, []).append(_number(value, field))
-        self._counted_databases.add(database_id)
+        starts = [ranges[number][0] for number in order]
+        for raw_key, value in self.records(starts[0], ranges[order[-1]][1]):
+            number = order[bisect_right(starts, raw_key) - 1]
+            if raw_key < ranges[number][1]:
+                yield number, raw_key, value
 
     def _fields(
         self, key: bytes, first: bytes = b"", end: bytes = b""
@@ -217,13 +286,8 @@ def describe_unknown_format(value: bytes) -> str:
     )
 
 
-def _database_hash_key(database: DatabaseInfo) -> bytes:
-    return b"DB:%d" % database.id
-
-
-def _table_info_range(database: DatabaseInfo) -> tuple[bytes, bytes]:
-    """Return the raw user key range that holds the TableInfos of a database."""
-    return hash_range(_database_hash_key(database), _TABLE, b"Table;")
+def _database_hash_key(database_id: int) -> bytes:
+    return b"DB:%d" % database_id
 
 
 def to_json(document: Document) -> bytes:
@@ -267,7 +331,8 @@ def _database(document: Document, field: bytes) -> DatabaseInfo:
 
 def _table(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
     head = read_head(data, field)
-    return TableInfo(database, head.id, head.name.text, data, head.partitions, head.indexes)
+    packed = lz4.block.compress(data)
+    return TableInfo(database, head.id, head.name.text, packed, head.partitions, head.indexes)
 
 
 def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
@@ -275,7 +340,7 @@ def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> Tabl
         return _table(database, data, field)
     except CorruptionError as e:
         name = read_name(data) or field.decode(errors="replace")
-        return TableInfo(database, 0, name, data, (), (), str(e))
+        return TableInfo(database, 0, name, lz4.block.compress(data), (), (), str(e))
 
 
 def _id(document: Document, meta_entry_name: bytes) -> int:
@@ -302,11 +367,6 @@ def _objects(document: Document, member: str) -> list[Document]:
     """Return the objects in the JSON array `document[member]`, or [] if it is null or missing."""
     entries = document.get(member)
     return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
-
-
-def _integer(document: Document, member: str) -> int:
-    number = document.get(member, 0)
-    return number if isinstance(number, int) else 0
 
 
 def _number(value: bytes, meta_entry_name: bytes) -> int:

@@ -15,10 +15,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
+from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, parse_written, part_of, table_prefix
 
 _HANDLE_SIZE = 8
+_MAX_NAME = 64
 _MARKS = frozenset({"", "_", ":"})
 
 
@@ -59,8 +62,7 @@ class NamedKeys:
                 "cannot look up a table name: the data has no TiDB schemas. Write the key with a "
                 "table ID, such as t100_r500, or see --key-format for keys written as text"
             )
-        found = (each for each in schemas.databases if may_be_in(each.name, texts))
-        return cls(table for database in found for table in schemas.tables(database))
+        return cls(schemas.all_tables(Needed.for_filter(filter_for(texts))))
 
     def key(self, text: str) -> bytes:
         """Convert a key written with a table name, such as `shop.orders_r625`, to a raw user key.
@@ -113,6 +115,19 @@ def may_be_in(database: str, texts: Sequence[str]) -> bool:
     This is the case if the key starts with the database's name and a dot, as in `shop.orders_r7`.
     """
     return any(_strip_name(f"{database}.", text) is not None for text in texts)
+
+
+def filter_for(texts: Sequence[str]) -> TableFilter:
+    """Return a filter that selects at least the tables that the keys `texts` may name."""
+    rules = [
+        quoted(text[:dot], text[dot + 1 : end])
+        for text in texts
+        for dot in range(1, min(len(text), _MAX_NAME + 1))
+        if text[dot] == "."
+        for end in range(dot + 2, min(len(text), dot + 1 + _MAX_NAME) + 1)
+        if text[end : end + 1] in (*_MARKS, "/")
+    ]
+    return TableFilter.parse(rules)
 
 
 def _strip_name(name: str, text: str) -> str | None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.counters import decode_next_value
-from bkctl.tidb.schema.meta_reader import Document
+from bkctl.tidb.schema.meta_reader import Document, TableInfo
 
 PUBLIC = 5
 """The schema state of a column, index or constraint that is not being added or dropped."""
@@ -316,6 +316,21 @@ class Table(Struct, frozen=True):
             if index.is_primary:
                 return [(self.cols or [])[each.offset] for each in index.columns]
         return []
+
+
+class _ForeignKeys(Struct, frozen=True):
+    fk_info: list[ForeignKey] | None = None
+
+
+def read_foreign_keys(table: TableInfo) -> list[ForeignKey]:
+    """Decode only a table's `Table.foreign_keys`; raise CorruptionError if they are invalid."""
+    try:
+        found = msgspec.json.decode(table.stored, type=_ForeignKeys).fk_info
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
+        raise CorruptionError(
+            f"table {table.full_name}: the table's metadata is not a valid TableInfo ({e})"
+        ) from None
+    return [each for each in found or () if each.state == PUBLIC]
 
 
 def read_model(document: Document, table_name: str) -> Table:

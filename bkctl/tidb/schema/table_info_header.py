@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from msgspec import Struct, field
 
@@ -67,6 +69,20 @@ class _NameOnly(Struct, frozen=True):
 
 
 _DECODER = msgspec.json.Decoder(TableHead)
+
+_BEGINNING = re.compile(rb'\{"id": ?(\d{1,19}), ?"name": ?\{"O": ?"([^"\\]*)"')
+
+
+def peek_name(data: bytes) -> Named | None:
+    """Return the ID and name with which TiDB begins a TableInfo, without reading the rest.
+
+    Return None if the JSON begins in another way, or if the name has an escape sequence.
+    """
+    found = _BEGINNING.match(data)
+    try:
+        return None if found is None else Named(int(found[1]), found[2].decode())
+    except UnicodeDecodeError:
+        return None
 
 
 def read_name(data: bytes) -> str | None:

@@ -46,7 +46,7 @@ class _History:
     def __init__(self, infos, versions, start_ts, end_ts):
         self._infos, self._versions, self.start_ts, self.end_ts = infos, versions, start_ts, end_ts
 
-    def schemas(self):
+    def schemas(self, needed=None):
         return [self._infos[0].database], self._infos
 
     def changed(self, start, end):

@@ -38,7 +38,7 @@ def test_versions_are_read_across_regions_and_locks(
             ]
             assert history.end_ts < cluster.now()
             assert "is in the future" in history.notes[0]
-            assert history.schemas() == ((), ())
+            assert list(map(list, history.schemas())) == [[], []]
             assert cluster.placement.service_safe_points
             cluster.placement.safe_point = commit_ts
             with pytest.raises(GcPassedError, match=str(commit_ts)):

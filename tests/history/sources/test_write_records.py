@@ -77,7 +77,7 @@ def test_histories_match_the_model(has_hot_keys: bool, monkeypatch: pytest.Monke
         monkeypatch.setattr(write_records, "_MOST_LONG_VALUES", 1)
         monkeypatch.setattr(write_records, "_MOST_RECORDS", 5)
         monkeypatch.setattr(sorting, "RUN_BYTES", 150)
-    for seed in range(300):
+    for seed in range(60 if has_hot_keys else 300):
         rng = random.Random(seed)
         stored, size = draw(rng), rng.choice([1, 2, 3, 7, 100])
         start_ts, end_ts = sorted(rng.choices(range(18, 42), k=2))

@@ -9,7 +9,7 @@ import zstandard
 
 from bkctl.repository.log.backup import open_log
 from bkctl.repository.log.base import open_base
-from bkctl.repository.log.schemas import finished_jobs, ids_created_after, schemas_at
+from bkctl.repository.log.schemas import finished_jobs, ids_created_after, schema_reader_at
 from bkctl.storage.local import LocalStorage
 from tests.support.oracles import require_shared
 
@@ -23,7 +23,7 @@ def test_the_tables_at_each_moment_are_those_that_sql_showed():
     log = open_log(LocalStorage(folder / "log"))
     chain = open_base(LocalStorage(folder / "full"), log, log.range.end_ts)
     for moment in moments[::2]:
-        _, tables = schemas_at(chain, log, moment["ts"])
+        tables = schema_reader_at(chain, log, moment["ts"]).all_tables()
         found = {
             table.full_name: [column["name"]["O"] for column in table.document["cols"]]
             for table in tables

@@ -55,7 +55,7 @@ def real(unpacked: Unpacked, tmp_path_factory: pytest.TempPathFactory) -> Real:
     with open_storage(parse_storage(str(folder / "backups"))) as storage:
         reader = open_chain(storage)
         schemas = SchemaReader(reader.pairs)
-        schemas.read_counters()
+        schemas.read_counters(schemas.all_tables())
         for info in schemas.all_tables():
             if (name := f"{info.database.name}.{info.name}") in said["tables"]:
                 tables[name] = read_model(schemas.table_info_with_counters(info), name)
