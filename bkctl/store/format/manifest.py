@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
@@ -30,6 +32,9 @@ from bkctl.store.format.version_edit import (
     decode_file,
 )
 from bkctl.store.format.version_state import FAMILY, Edits, Span
+
+if TYPE_CHECKING:
+    from bkctl.store.format.record_chunks import RecordChunk
 
 # A MANIFEST also implies which WAL files must exist, and with which write they start.
 #
@@ -92,6 +97,19 @@ class HistoryBuilder:
                 self._named.add(numbers[tag])
             elif tag in numbers and not self._named:
                 self._flushed_to = last_sequence
+
+    @property
+    def is_started(self) -> bool:
+        """Whether a WAL file that is newer than the MANIFEST has been mentioned.
+
+        From then on, `add_numbers` may stand for an edit, unless it is the last one with a
+        LOG_NUMBER or the last one with a MIN_LOG_TO_KEEP.
+        """
+        return bool(self._named)
+
+    def add_numbers(self, logs: Iterable[int]) -> None:
+        """Take note of the LOG_NUMBER and MIN_LOG_TO_KEEP values of many edits."""
+        self._named.update(number for number in logs if number >= self._next_file)
 
     def history(self, oldest: int, last_sequence: int) -> LogHistory:
         """Return the summary of which WAL files must exist according to the MANIFEST.
@@ -255,6 +273,35 @@ class VersionSet:
             for member in group:
                 self._apply(member)
 
+    def apply_chunk(self, chunk: RecordChunk) -> None:
+        """Apply consecutive records like `apply`, but several times faster."""
+        # Imported late because they load NumPy.
+        from bkctl.store.format.edit_columns import decode_edits
+        from bkctl.store.format.record_chunks import slices
+
+        records = slices(chunk.data, chunk.starts, chunk.ends)
+        if not self._logs.is_started:
+            for record in records:
+                self.apply(record)
+            return
+        edits = decode_edits(chunk)
+        deleted, added = iter(edits.deleted), zip(edits.added, edits.entries, strict=True)
+        for record, family_id, deletions, additions in zip(records, *edits.shapes, strict=True):
+            if family_id < 0:
+                self.apply(record)
+                continue
+            self._edits.add(record, ())
+            if deletions or additions:
+                self._change_files(family_id, islice(deleted, deletions), islice(added, additions))
+        self._known.update(edits.added)
+        if self._changed is not None:
+            self._changed.update(edits.deleted, edits.added)
+        self._logs.add_numbers(edits.logs)
+        self._note_numbers(edits.summary)
+        for family_id, number in edits.log_numbers.items():
+            if (family := self.families.get(family_id)) is not None:
+                family.log_number = max(family.log_number or 0, number)
+
     def _moves(self, edit: VersionEdit) -> list[Span]:
         """Return the key ranges of the write CF files that a version edit ingests or drops.
 
@@ -278,6 +325,13 @@ class VersionSet:
         numbers = edit.numbers
         self._change_family(numbers.get(FAMILY_ID, 0), edit)
         self._known.update(edit.new_files)
+        self._note_numbers(edit)
+        last_sequence = self.counters.get(LAST_SEQUENCE, 0)
+        self._logs.add(numbers, last_sequence, is_in_file=edit.is_min_log_in_file)
+
+    def _note_numbers(self, edit: VersionEdit) -> None:
+        """Apply those numbers of an edit that do not depend on the order of the edits."""
+        numbers = edit.numbers
         self._ingested.update(edit.single_sequences)
         for number, size in edit.tracked:
             self._tracked[number] = max(size, self._tracked.get(number, 0))
@@ -288,32 +342,36 @@ class VersionSet:
                 self.counters[tag] = numbers[tag]
         if numbers.get(MIN_LOG_TO_KEEP, 0) > self._min_log_to_keep:
             self._min_log_to_keep = numbers[MIN_LOG_TO_KEEP]
-        last_sequence = self.counters.get(LAST_SEQUENCE, 0)
-        self._logs.add(numbers, last_sequence, is_in_file=edit.is_min_log_in_file)
 
     def _change_family(self, family_id: int, edit: VersionEdit) -> None:
         if edit.added_family is not None:
             self.families[family_id] = FamilyVersion(edit.added_family)
-        family = self.families.get(family_id)
-        if family is None:
-            raise CorruptionError(
-                f"the MANIFEST is corrupt: it changes column family {family_id}, which it does "
-                "not list"
-            )
+        family = self._change_files(family_id, edit.deleted, edit.new_files.items())
         if edit.dropped:
             del self.families[family_id]
-        for number in edit.deleted:
-            if family.files.pop(number, None) is None:
-                raise CorruptionError(
-                    f"the MANIFEST is corrupt: it deletes {number:06}.sst, which it does not list"
-                )
-        family.files.update(edit.new_files)
         if self._changed is not None:
             self._changed.update(edit.deleted, edit.new_files, family.files if edit.dropped else ())
         if edit.comparator is not None:
             family.comparator = edit.comparator
         if LOG_NUMBER in edit.numbers:
             family.log_number = max(family.log_number or 0, edit.numbers[LOG_NUMBER])
+
+    def _change_files(
+        self, family_id: int, deleted: Iterable[int], added: Iterable[tuple[int, bytes]]
+    ) -> FamilyVersion:
+        family = self.families.get(family_id)
+        if family is None:
+            raise CorruptionError(
+                f"the MANIFEST is corrupt: it changes column family {family_id}, which it does "
+                "not list"
+            )
+        for number in deleted:
+            if family.files.pop(number, None) is None:
+                raise CorruptionError(
+                    f"the MANIFEST is corrupt: it deletes {number:06}.sst, which it does not list"
+                )
+        family.files.update(added)
+        return family
 
     @property
     def min_log_number(self) -> int:

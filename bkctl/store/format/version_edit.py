@@ -12,13 +12,10 @@ An edit is a sequence of (varint tag, fields):
     8196, 8199 (in a str) a log: number, [2, synced size], 1
     8197, 8200 (in a str) no more logs before: number
 
-An old MANIFEST has hundreds of thousands of file entries, of which few are still live. An entry is
-therefore only validated and kept as it is, and `decode_file` decodes it on demand.
+A file's entry is kept as it is, so that the snapshot's own MANIFEST can have all of its fields.
 """
 
 from __future__ import annotations
-
-import re
 
 from msgspec import Struct, field
 
@@ -27,27 +24,19 @@ from bkctl.errors import CorruptionError, SourceError
 
 COMPARATOR, LOG_NUMBER, NEXT_FILE, LAST_SEQUENCE, DELETED_FILE, MIN_LOG_TO_KEEP = 1, 2, 3, 4, 6, 10
 FAMILY_ID, FAMILY_NAME, MAX_FAMILY, GROUP_LEFT = 200, 201, 203, 300
-_CURSOR, _PREVIOUS_LOG, _FAMILY_DROPPED = 5, 9, 202
+_CURSOR, PREVIOUS_LOG, _FAMILY_DROPPED = 5, 9, 202
 _SAFE_IGNORE = 1 << 13
-_WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
+_WAL_ADDITION, _WAL_DELETION, WAL_ADDITION_2, WAL_DELETION_2 = 8196, 8197, 8199, 8200
 _VARINT_TAGS = {
-    *(LOG_NUMBER, NEXT_FILE, LAST_SEQUENCE, _PREVIOUS_LOG, MIN_LOG_TO_KEEP),
+    *(LOG_NUMBER, NEXT_FILE, LAST_SEQUENCE, PREVIOUS_LOG, MIN_LOG_TO_KEEP),
     *(FAMILY_ID, MAX_FAMILY, GROUP_LEFT),
 }
-_FILE_WITHOUT_SEQUENCES, _FILE_WITH_PATH, _FILE_WITH_FIELDS = 7, 102, 103
-_NEW_FILE_TAGS = {_FILE_WITHOUT_SEQUENCES, 100, _FILE_WITH_PATH, _FILE_WITH_FIELDS}
-_END_OF_FILE_FIELDS, _FILE_MIN_LOG, _FILE_PATH_ID = 1, 3, 65
+_FILE_WITHOUT_SEQUENCES, _FILE_WITH_PATH, FILE_WITH_FIELDS = 7, 102, 103
+_NEW_FILE_TAGS = {_FILE_WITHOUT_SEQUENCES, 100, _FILE_WITH_PATH, FILE_WITH_FIELDS}
+END_OF_FILE_FIELDS, FILE_MIN_LOG, _FILE_PATH_ID = 1, 3, 65
 # The bit that marks a field of a new file that readers must understand.
-_FILE_FIELD_REQUIRED = 1 << 6
+FILE_FIELD_REQUIRED = 1 << 6
 _TRAILER_SIZE = 8
-
-_VARINT = rb"[\x80-\xff]{0,8}[\x00-\x7f]"
-_SHORT_STRING = b"(?:%b)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(40))
-_match_file_start = re.compile(b"[\\x00-\\x7f](%b)%b" % (_VARINT, _VARINT)).match
-# Two sequence numbers, and optional fields that bkctl does not need.
-_match_file_end = re.compile(
-    rb"(%b)(%b)(?:[\x02\x04-\x3f]%b)*\x01" % (_VARINT, _VARINT, _SHORT_STRING), re.DOTALL
-).match
 
 
 class FileEntry(Struct, frozen=True):
@@ -95,39 +84,10 @@ def decode_edit(record: bytes) -> VersionEdit:
 
     Raise CorruptionError if it is invalid, and SourceError if it has an unsupported field.
     """
-    edit, pos, end = VersionEdit(), 0, len(record)
-    while pos < end:
-        tag = record[pos]
-        if tag == DELETED_FILE and pos + 1 < end and record[pos + 1] < 0x80:
-            number, pos = decode_uvarint(record, pos + 2)
-            edit.deleted.append(number)
-        elif tag == _FILE_WITH_FIELDS and (after := _add_usual_file(edit, record, pos)):
-            pos = after
-        elif tag <= MIN_LOG_TO_KEEP and tag in _VARINT_TAGS:
-            edit.numbers[tag], pos = decode_uvarint(record, pos + 1)
-        else:
-            pos = _add_field(edit, record, pos)
+    edit, pos = VersionEdit(), 0
+    while pos < len(record):
+        pos = _add_field(edit, record, pos)
     return edit
-
-
-def _add_usual_file(edit: VersionEdit, record: bytes, start: int) -> int:
-    """Add the file entry at `start` without decoding all of it; return the position after it.
-
-    Return 0 if the entry is invalid or unusual, and must be decoded field by field.
-    """
-    head = _match_file_start(record, start + 1)
-    if head is None:
-        return 0
-    length, pos = decode_uvarint(record, head.end())
-    length, pos = decode_uvarint(record, pos + length)
-    tail = _match_file_end(record, pos + length) if pos + length < len(record) else None
-    if tail is None:
-        return 0
-    end = tail.end()
-    edit.new_files[decode_uvarint(record, start + 2)[0]] = record[start:end]
-    if tail[1] == tail[2]:
-        edit.single_sequences.append(decode_uvarint(tail[1], 0)[0])
-    return end
 
 
 def _add_field(edit: VersionEdit, record: bytes, start: int) -> int:
@@ -158,7 +118,7 @@ def _add_field(edit: VersionEdit, record: bytes, start: int) -> int:
         edit.comparator, pos = _string(record, pos)
     elif tag & _SAFE_IGNORE:
         content, pos = _string(record, pos)
-        if tag in (_WAL_ADDITION_2, _WAL_DELETION_2):
+        if tag in (WAL_ADDITION_2, WAL_DELETION_2):
             _add_log(edit, content, tag, 0)
     else:
         raise _unsupported(f"version edit with tag {tag}")
@@ -167,7 +127,7 @@ def _add_field(edit: VersionEdit, record: bytes, start: int) -> int:
 
 def _add_log(edit: VersionEdit, record: bytes, tag: int, pos: int) -> int:
     number, pos = decode_uvarint(record, pos)
-    if tag in (_WAL_DELETION, _WAL_DELETION_2):
+    if tag in (_WAL_DELETION, WAL_DELETION_2):
         edit.logs_before = max(edit.logs_before, number)
         return pos
     size = 0
@@ -193,14 +153,14 @@ def decode_file(record: bytes, pos: int = 0) -> FileEntry:
     if tag != _FILE_WITHOUT_SEQUENCES:
         first_sequence, pos = decode_uvarint(record, pos)
         last_sequence, pos = decode_uvarint(record, pos)
-    while tag == _FILE_WITH_FIELDS:
+    while tag == FILE_WITH_FIELDS:
         custom, pos = decode_uvarint(record, pos)
-        if custom == _END_OF_FILE_FIELDS:
+        if custom == END_OF_FILE_FIELDS:
             break
-        if custom & _FILE_FIELD_REQUIRED and custom != _FILE_PATH_ID:
+        if custom & FILE_FIELD_REQUIRED and custom != _FILE_PATH_ID:
             raise _unsupported(f"file entry with field {custom}")
         content, pos = _string(record, pos)
-        if custom == _FILE_MIN_LOG and min_log is None:
+        if custom == FILE_MIN_LOG and min_log is None:
             min_log = int.from_bytes(content, "little")
     keys = smallest[:-_TRAILER_SIZE], largest[:-_TRAILER_SIZE]
     return FileEntry(level, number, size, *keys, first_sequence, last_sequence, min_log, pos)

@@ -26,7 +26,8 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.store.format.wal_chunks import PADDING, Offsets, WalChunk, at_every_offset
+from bkctl.store.format.record_chunks import PADDING, Offsets, at_every_offset, slices
+from bkctl.store.format.wal_chunks import WalChunk
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
 
 _HEADER = struct.Struct("<QI")
@@ -85,7 +86,7 @@ def unflushed_batches(
     data, sequences, counts = chunk.data, chunk.sequences, chunk.counts
     starts = _write_offsets(chunk, counts)
     if starts is None:
-        yield from map(mark_blobs, _slices(data, chunk.starts, chunk.ends))
+        yield from map(mark_blobs, slices(data, chunk.starts, chunk.ends))
         return
     # The index of the first write of each batch, and then the number of writes.
     firsts = np.r_[0, np.cumsum(counts)]
@@ -114,10 +115,6 @@ def _filler(family: int) -> bytes:
     return (_FAMILY_DELETION + encode_uvarint(family) if family else _DELETION) + b"\0"
 
 
-def _slices(data: bytes, starts: Offsets, ends: Offsets) -> Iterator[bytes]:
-    return map(data.__getitem__, map(slice, starts.tolist(), ends.tolist()))
-
-
 def _kept_writes(
     data: bytes, starts: Offsets, ends: Offsets, kept: Offsets, filler: bytes
 ) -> Iterator[bytes]:
@@ -126,7 +123,7 @@ def _kept_writes(
         return iter([filler * len(starts)])
     is_apart = starts[kept[1:]] != ends[kept[:-1]]
     firsts, lasts = kept[np.r_[True, is_apart]], kept[np.r_[is_apart, True]]
-    runs = _slices(data, starts[firsts], ends[lasts])
+    runs = slices(data, starts[firsts], ends[lasts])
     if not filler:
         return runs
     gaps = map(filler.__mul__, (np.r_[firsts[1:], len(starts)] - lasts - 1).tolist())

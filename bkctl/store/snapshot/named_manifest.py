@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
@@ -25,11 +27,14 @@ from bkctl.store.datadir.open_and_link import (
     opened_manifest,
     size_of,
 )
+from bkctl.store.format.manifest import VersionSet
 from bkctl.store.snapshot.open_file import OpenFile
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
     from bkctl.store.encryption.dictionary import AtRest
+
+_CHUNK_SIZE = 64 * BLOCK_SIZE
 
 
 class NamedManifest:
@@ -163,20 +168,45 @@ class FollowedManifest(Generic[_Versions]):
         return True
 
     def _read(self, descriptor: int) -> None:
-        named, apply, self.problem = self.named, self.versions.apply, None
-        blocks = named.blocks(descriptor, self._offset, self._pread)
+        self.problem = None
         try:
-            for record in read_log(blocks, None, self._offset):
-                try:
-                    apply(record.payload)
-                except (CorruptionError, SourceError) as e:
-                    raise type(e)(f"{named.path}: {e}") from None
-                self._offset = record.end
+            # After a record that is larger than a chunk, such as the first list of files, chunks
+            # are tried again.
+            while self._apply_chunks(descriptor) and self._apply_records(descriptor, 1):
+                pass
+            self._apply_records(descriptor, None)
         except BrokenLogError as e:
             if not e.is_cut:
-                raise manifest_error(named.path, e) from None
+                raise manifest_error(self.named.path, e) from None
             if not self._torn_tail_ok:
-                self.problem = manifest_error(named.path, e)
+                self.problem = manifest_error(self.named.path, e)
+
+    def _apply_chunks(self, descriptor: int) -> bool:
+        """Apply the ordinary records of a long history; return False if the rest is too short."""
+        named, versions = self.named, self.versions
+        if named.size - self._offset < _CHUNK_SIZE or not isinstance(versions, VersionSet):
+            return False
+        from bkctl.store.format.record_chunks import ordinary_records  # it loads NumPy
+
+        file = OpenFile(named.path, descriptor, named.size, named.key, self._pread)
+        for chunk in ordinary_records(file, self._offset, _CHUNK_SIZE):
+            self._apply(partial(versions.apply_chunk, chunk), int(chunk.file_ends[-1]))
+        return True
+
+    def _apply_records(self, descriptor: int, limit: int | None) -> bool:
+        """Apply at most `limit` records one by one; return whether there was any."""
+        start = self._offset
+        blocks = self.named.blocks(descriptor, start, self._pread)
+        for record in islice(read_log(blocks, None, start), limit):
+            self._apply(partial(self.versions.apply, record.payload), record.end)
+        return self._offset > start
+
+    def _apply(self, step: Callable[[], None], end: int) -> None:
+        try:
+            step()
+        except (CorruptionError, SourceError) as e:
+            raise type(e)(f"{self.named.path}: {e}") from None
+        self._offset = end
 
     def close(self) -> None:
         """Close the file; safe to call twice."""
