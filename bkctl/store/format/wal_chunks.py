@@ -22,7 +22,8 @@ from bkctl.store.format.record_chunks import (
 )
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE, MAX_SEQUENCE, located_batches
 
-CHUNK_SIZE = 256 * BLOCK_SIZE
+CHUNK_SIZE = 1024 * BLOCK_SIZE
+"""Large enough that the few long batches of a chunk can share the steps of `wal_filter`."""
 
 
 class WalChunk(Struct, frozen=True):

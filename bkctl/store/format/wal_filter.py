@@ -38,6 +38,8 @@ _DELETION, _FAMILY_DELETION = b"\0", b"\4"
 _INVALID = 1 << 40
 # With fewer batches than this, a step in Python is faster than one in NumPy.
 _FEW_BATCHES = 24
+# RocksDB holds a whole batch in memory.
+_JOINED_SIZE = 4 << 20
 
 
 class _Tables(Struct, frozen=True):
@@ -100,7 +102,8 @@ def unflushed_batches(
     if is_blob.any():
         data = _with_marked_blobs(data, starts[is_blob], ends[is_blob], mark_blobs)
     filler = _filler(min(flushed)) if flushed and keeps_sequences else b""
-    breaks = np.flatnonzero(sequences[1:] != (sequences + counts)[:-1]) + 1
+    has_gap = sequences[1:] != (sequences + counts)[:-1]
+    breaks = np.flatnonzero(has_gap | (np.diff(chunk.starts // _JOINED_SIZE) > 0)) + 1
     for batch, after in pairwise([0, *breaks.tolist(), len(counts)]):
         first, last = int(firsts[batch]), int(firsts[after])
         kept = np.flatnonzero(is_kept[first:last])
