@@ -9,20 +9,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.codec.log import (
-    BLOCK_SIZE,
-    FIRST,
     FULL,
     HEADER_SIZE,
-    LAST,
     SET_COMPRESSION,
     BrokenLogError,
-    read_part,
+    read_blocks,
+    read_log,
 )
 from bkctl.errors import BkctlError
 from bkctl.sst.format.file_reader import FileReader
@@ -101,30 +99,14 @@ def _read_from(layout: StoreLayout, file: _File, start: int, take: Callable[[byt
         if reader.read_at(HEADER_SIZE - 1, 1) == bytes([SET_COMPRESSION]):
             raise BrokenLogError(0, "the records are compressed")
         try:
-            for batch, end in _batches(reader, _number(file), start, size):
-                take(batch)
-                start = end
+            for record in read_log(read_blocks(reader.read_at, size, start), _number(file), start):
+                if record.kind == FULL:
+                    take(record.payload)
+                start = record.end
         except BrokenLogError as e:
             if not e.is_cut:  # Otherwise RocksDB is still writing the record.
                 raise
     return start
-
-
-def _batches(reader: FileReader, number: int, start: int, size: int) -> Iterator[tuple[bytes, int]]:
-    """Yield each batch from offset `start` of a WAL, with its end; raise BrokenLogError."""
-    parts: list[bytes] = []
-    for offset in range(start - start % BLOCK_SIZE, size, BLOCK_SIZE):
-        block, pos = reader.read_at(offset, min(BLOCK_SIZE, size - offset)), max(0, start - offset)
-        while pos < len(block) and BLOCK_SIZE - pos >= HEADER_SIZE:
-            kind, payload, pos = read_part(block, pos, number) or (0, b"", len(block))
-            if kind > LAST:
-                continue
-            if not kind or (kind in (FULL, FIRST)) == bool(parts):
-                raise BrokenLogError(offset + pos, "a record fragment is out of place")
-            parts.append(payload)
-            if kind in (FULL, LAST):
-                yield b"".join(parts), offset + pos
-                parts = []
 
 
 def _number(file: _File) -> int:
