@@ -69,7 +69,9 @@ class Election:
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
 
-    def hold(self, renew: Renew = lambda number: None) -> dict[int, Choice]:
+    def hold(
+        self, renew: Renew = lambda number: None, each_renewal: Each | None = None
+    ) -> dict[int, Choice]:
         """Select the replica to back up for each Region, and return the selections by Region ID.
 
         This also applies the stores' Raft logs. A log entry can change a Region's voters, so
@@ -77,6 +79,7 @@ class Election:
 
         A running store can change between the snapshots of its KV store and of its Raft log. If its
         log cannot be applied, `renew` is therefore asked for a new snapshot of that store alone.
+        `each_renewal` replaces `each` for that.
         """
         numbers = range(len(self._replayers))
         read = self._each(lambda number: self._replayers[number].read(), numbers)
@@ -85,7 +88,8 @@ class Election:
         choices = self._select(found, idents)
         for _ in range(ATTEMPTS - 1):
             troubled = [n for n in numbers if any(status.trouble for status in found[n])]
-            renewed = zip(troubled, self._each(partial(self._renew, renew), troubled), strict=True)
+            each = each_renewal or self._each
+            renewed = zip(troubled, each(partial(self._renew, renew), troubled), strict=True)
             if not (fresh := {number: new for number, new in renewed if new is not None}):
                 break
             for number, (ident, statuses) in fresh.items():

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import structs
 from msgspec.structs import replace
@@ -22,12 +22,15 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import ATTEMPTS, Candidate, Election
 from bkctl.errors import SourceError, UsageError
+from bkctl.process.threads import Threads
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+_T = TypeVar("_T")
 
 Elect = Callable[[Candidate, RaftSource], None]
 """Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
@@ -156,6 +159,7 @@ class LocalStores(Stores):
         chooses: bool,
         allow_minority: bool = False,
         elect: Elect | None = None,
+        jobs: int = 1,
     ) -> None:
         """Snapshot the local stores, and apply their Raft logs.
 
@@ -165,6 +169,7 @@ class LocalStores(Stores):
         - `allow_minority`: whether to use the newest available Raft log even without a quorum.
         - `elect`: a callback that takes over replica selection, in order to compare the store with
           stores that this object did not open. If it is passed, the attribute `choices` stays None.
+        - `jobs`: how many stores may replay their logs at the same time.
 
         Raise UsageError for duplicate stores or stores of different clusters, SourceError for a
         store that cannot be read, and CorruptionError for a corrupt one.
@@ -180,12 +185,12 @@ class LocalStores(Stores):
                     RaftSource(each, is_cancelled, is_led=is_led),
                 )
             if is_led:
-                self._replay()
+                self._replay(jobs)
         except BaseException:
             self.close()
             raise
 
-    def _replay(self) -> None:
+    def _replay(self, jobs: int) -> None:
         own = self.own
         with ExitStack() as stack:
             replays = [stack.enter_context(ExitStack()) for _ in own]
@@ -209,11 +214,23 @@ class LocalStores(Stores):
             if self._elect is not None and len(led) == 1:
                 self._elect(led[0], self.own[0])
             elif len(led) == len(own):
-                self.choices = Election(led, allow_minority=self.allow_minority).hold(renew)
+                each = partial(_for_each_store, jobs)
+                election = Election(led, allow_minority=self.allow_minority, each=each)
+                # A renewal starts subprocesses, which is left to this thread.
+                self.choices = election.hold(renew, partial(_for_each_store, 1))
             elif len(own) > 1 or self._elect is not None:
                 raise no_raft_log(own[replayers.index(None)].path)
         for source in self.own:
             source.finish_opening()
+
+
+def _for_each_store(jobs: int, ask: Callable[[int], _T], numbers: Sequence[int]) -> list[_T]:
+    """Call `ask` for each store, `jobs` at a time; the work is done by the stores' subprocesses."""
+    if jobs == 1 or len(numbers) <= 1:
+        return list(map(ask, numbers))
+    # The threads end here, because only a process without threads can fork its workers.
+    with Threads(jobs) as threads:
+        return list(threads.map(ask, numbers))
 
 
 def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptions]:
@@ -248,6 +265,7 @@ def open_stores(
     chooses: bool,
     allow_minority: bool = False,
     elect: Elect | None = None,
+    jobs: int = 1,
 ) -> LocalStores:
     """Snapshot local stores and apply their Raft logs, with up to three attempts.
 
@@ -257,7 +275,12 @@ def open_stores(
     """
     for attempt in range(ATTEMPTS):
         stores = LocalStores(
-            options, is_cancelled, chooses=chooses, allow_minority=allow_minority, elect=elect
+            options,
+            is_cancelled,
+            chooses=chooses,
+            allow_minority=allow_minority,
+            elect=elect,
+            jobs=jobs,
         )
         # A selection of replicas has made its own attempts.
         if attempt == ATTEMPTS - 1 or stores.choices is not None or not stores.is_troubled:

@@ -55,9 +55,9 @@ class Replayer:
     Only bkctl's private snapshot of the store's files is changed. Subclasses can also apply the
     Raft log.
 
-    While opening a store, the class `Source` calls `start`, `pinned`, `replay` and `close`, in that
-    order. `Source` skips `replay` if a subclass sets `is_led`, which means that other code replays
-    several stores together.
+    While opening a store, the class `Source` calls `start`, `prepared`, `captured`, `pinned`,
+    `replay` and `close`, in that order. `Source` skips `replay` if a subclass sets `is_led`, which
+    means that other code replays several stores together.
 
     The methods raise CorruptionError for a corrupt log, SourceError for unreadable files, and
     StorageError if the snapshot directory is full.
@@ -75,11 +75,20 @@ class Replayer:
         inherit the snapshot's file descriptors.
         """
 
-    def pinned(self, view: StoreSnapshot) -> None:
-        """Do nothing; this hook is called right after the store snapshot has been created.
+    def prepared(self, view: StoreSnapshot) -> None:
+        """Do nothing; this hook is called for a running store, shortly before `captured`.
 
-        A subclass overrides it to take a snapshot of the Raft log.
+        A subclass does here whatever would delay the snapshot of the Raft log.
         """
+
+    def captured(self, view: StoreSnapshot) -> None:
+        """Do nothing; this hook is called at the moment that the store snapshot shows.
+
+        A subclass overrides it to take the snapshot of a running store's Raft log.
+        """
+
+    def pinned(self, view: StoreSnapshot) -> None:
+        """Do nothing; this hook is called once the store snapshot has been created."""
 
     def has_work(self, view: StoreSnapshot) -> bool:
         """Return whether the store snapshot `view` has a write-ahead log that must be replayed."""
@@ -182,7 +191,7 @@ class Source:
         self._inspector = Inspector(is_cancelled)
         try:
             self._replayer.start(layout)
-            self._view = _pinned(layout, options, is_cancelled)
+            self._view = _pinned(layout, options, is_cancelled, self._replayer)
         except BaseException:
             self._inspector.close()
             self._replayer.close()
@@ -409,7 +418,10 @@ class Source:
 
 
 def _pinned(
-    layout: StoreLayout, options: SourceOptions, is_cancelled: Callable[[], bool]
+    layout: StoreLayout,
+    options: SourceOptions,
+    is_cancelled: Callable[[], bool],
+    replayer: Replayer,
 ) -> StoreSnapshot:
     kind = StoreSnapshot
     if layout.at_rest is not None:
@@ -426,6 +438,8 @@ def _pinned(
             rebuilds=options.rebuilds,
             read_limit=options.read_limit,
             priority=options.priority,
+            on_prepared=replayer.prepared,
+            on_captured=replayer.captured,
         )
 
 

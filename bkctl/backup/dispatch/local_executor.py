@@ -107,6 +107,7 @@ class LocalExecutor:
             chooses=chooses,
             allow_minority=allow_minority,
             elect=self._elect,
+            jobs=self._jobs,
         )
         try:
             for source in stores.own:

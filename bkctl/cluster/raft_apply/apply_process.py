@@ -5,6 +5,7 @@ report the failure. Requests arrive in this order, each once except for BorrowLo
 ApplyLog. Those in parentheses are used only for a rescue:
 
     PinLog     open the Raft log's files, which fixes their current state
+    RenewPin   for a running store: move that state to just after the KV store's snapshot
     (LoseLog)  instead of PinLog: the store has no Raft log
     (NoteGap)  read the Regions' states from before a gap in the WAL
     (NeedsLog) replay the WAL, and return whether the store ever applied a Raft entry
@@ -21,6 +22,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -37,12 +39,16 @@ from bkctl.cluster.raft_apply.wal_refill import Refill, Span, applied_indexes
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
+from bkctl.cluster.raft_log.log_reads import LogReads
 from bkctl.cluster.raft_log.pin import pin_raft_log
 from bkctl.cluster.raft_log.salvage import SalvagedLog, lost_log, salvage_log
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process import heartbeat, priority
+from bkctl.process.threads import Threads
 from bkctl.store.datadir.memfd import memory_folder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.read_policy import UNRESTRICTED, StoreReads
 from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_ident
 
 if TYPE_CHECKING:
@@ -64,6 +70,8 @@ class PinLog(Struct, frozen=True):
     - `point_in_time`: whether corruption at the end of the log ends the log instead of failing.
     - `at_rest`: the location of the encryption keys, if the store is encrypted at rest.
     - `salvages`: whether a log that cannot be opened counts as lost instead of failing.
+    - `reads`: the restrictions on reading the store.
+    - `is_early`: whether RenewPin will follow.
     """
 
     place: EnginePlace | RocksPlace
@@ -72,11 +80,19 @@ class PinLog(Struct, frozen=True):
     point_in_time: bool
     at_rest: AtRestPlace | None = None
     salvages: bool = False
+    reads: StoreReads = UNRESTRICTED
+    is_early: bool = False
 
     @property
     def path(self) -> Path:
         """The Raft log's directory, for messages."""
         return self.place.folders[0] if isinstance(self.place, EnginePlace) else self.place.path
+
+
+class RenewPin(Struct, frozen=True):
+    """A request to move the snapshot that `pin` took to the present, which takes milliseconds."""
+
+    pin: PinLog
 
 
 class LoseLog(Struct, frozen=True):
@@ -152,9 +168,8 @@ class Finish(Struct, frozen=True):
     """
 
 
-_Request = (
-    PinLog | LoseLog | BorrowLog | NoteGap | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
-)
+_Preparation = PinLog | RenewPin | LoseLog | BorrowLog | NoteGap
+_Request = _Preparation | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
 
 
 class _PinnedLog(Struct, frozen=True):
@@ -181,16 +196,19 @@ class Applying:
         self._read: _OpenLog | None = None
         self._at_rest: AtRest | None = None
         self._resources = contextlib.ExitStack()
+        self._reading_ahead: Future[None] | None = None
 
     def __call__(self, request: _Request) -> Iterator[Any]:
         """Handle one request from the parent process, and yield the replies."""
-        if isinstance(request, PinLog | LoseLog | BorrowLog | NoteGap):
+        if isinstance(request, _Preparation):
             self._prepare(request)
         elif isinstance(request, NeedsLog):
             applied = Replicas(self._open(request.read), 0).applied
             yield max(applied.values(), default=0) > RAFT_INIT_LOG_INDEX
         elif isinstance(request, ReadLog):
             assert self._pinned is not None
+            if self._reading_ahead is not None:
+                heartbeat.result_of(self._reading_ahead)
             kv = self._open(request)
             self._read = _OpenLog(request, kv, self._pinned, self._lenders, self._before_gap)
             if request.tells:
@@ -208,10 +226,12 @@ class Applying:
             self._kv.finish()
             self._resources.close()
 
-    def _prepare(self, request: PinLog | LoseLog | BorrowLog | NoteGap) -> None:
+    def _prepare(self, request: _Preparation) -> None:
         if isinstance(request, PinLog):
             self._at_rest = _open_keys(request.at_rest)
             self._pinned = self._pin(request, self._at_rest)
+        elif isinstance(request, RenewPin):
+            self._renew_pin(request.pin)
         elif isinstance(request, LoseLog):
             self._at_rest = _open_keys(request.at_rest)
             damage = (
@@ -233,6 +253,24 @@ class Applying:
             self._kv = _open_kv(request, self._at_rest)
         return self._kv
 
+    def _renew_pin(self, request: PinLog) -> None:
+        pinned = self._pinned
+        assert pinned is not None
+        if pinned.files is None:
+            return
+        try:
+            pinned.files.renew()
+        except (CorruptionError, SourceError) as e:
+            if not request.salvages:
+                raise
+            self._pinned = _PinnedLog(pinned.path, None, str(e))
+            return
+        if request.reads.policy.is_low_priority:
+            priority.lower()
+        # In a thread, because the parent process must go on to copy the WAL.
+        thread = self._resources.enter_context(Threads(1))
+        self._reading_ahead = thread.submit(pinned.files.read_ahead)
+
     def _pin(self, request: PinLog, at_rest: AtRest | None) -> _PinnedLog:
         folder = request.folder
         if at_rest is not None and request.is_live and isinstance(request.place, EnginePlace):
@@ -244,6 +282,8 @@ class Applying:
                 is_live=request.is_live,
                 point_in_time=request.point_in_time and not request.salvages,
                 at_rest=at_rest,
+                reads=LogReads(request.reads),
+                is_early=request.is_early,
             )
         except (CorruptionError, SourceError) as e:
             if not request.salvages:
@@ -287,7 +327,8 @@ class _OpenLog:
         self.ident = _ident(self.kv, request)
         self._doubts: LogDoubts | None = None
         self.unfilled: list[Span] | None = None
-        keep_from = applied = self._replicas().applied
+        replicas = self._replicas()
+        keep_from = applied = replicas.applied
         if before_gap is not None:
             keep_from = applied_indexes(before_gap)
         if request.salvages:
@@ -296,7 +337,7 @@ class _OpenLog:
             self._doubts = LogDoubts(salvaged, self._replicas().at_first())
         else:
             assert pinned.files is not None
-            self._log = pinned.files.read(keep_from)
+            self._log = pinned.files.read(keep_from, None if lenders else replicas.applied_terms)
         _check_same_store(self._log, self.ident, request.source)
         self._locate = find_log_position if self._doubts is None else self._doubts.position
         if before_gap is not None and self._doubts is not None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.errors import WorkerDiedError
+from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
@@ -84,29 +85,48 @@ class RaftReplayer(Replayer):
         if self.place is not None or self._may_be_lost:
             self._helper.start()
 
+    def prepared(self, view: StoreSnapshot) -> None:
+        if self.place is not None:
+            self._pin_log(self.place, view, is_early=True)
+
+    def captured(self, view: StoreSnapshot) -> None:
+        if self._pin is not None:
+            from bkctl.cluster.raft_apply.apply_process import RenewPin
+
+            self._ask(RenewPin(self._pin))
+
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage = view.damage
         if view.damage.has_lost_regions:
             # Without the applied indexes, it is unknown which entries the KV store already has.
-            self.place, self._may_be_lost = None, False
+            self.place, self._pin, self._may_be_lost = None, None, False
         self._may_be_lost &= "raft" in view.state.families
         if self.place is None:
             return
-        from bkctl.cluster.raft_apply.apply_process import NoteGap, PinLog
+        from bkctl.cluster.raft_apply.apply_process import NoteGap
+
+        if self._pin is None:
+            self._pin_log(self.place, view, is_early=False)
+        self._gap = next((each for each in view.damage.uncertain if isinstance(each, WalGap)), None)
+        if self._gap is not None:
+            self._ask(NoteGap(view.db_dir, self._source, self._gap.start))
+
+    def _pin_log(
+        self, place: EnginePlace | RocksPlace, view: StoreSnapshot, *, is_early: bool
+    ) -> None:
+        from bkctl.cluster.raft_apply.apply_process import PinLog
 
         options = self._options
         self._pin = PinLog(
-            self.place,
+            place,
             view.folder,
             view.is_live,
             options.point_in_time,
             self._at_rest,
             options.salvages,
+            view.reads,
         )
-        self._ask(self._pin)
-        self._gap = next((each for each in view.damage.uncertain if isinstance(each, WalGap)), None)
-        if self._gap is not None:
-            self._ask(NoteGap(view.db_dir, self._source, self._gap.start))
+        self._ask(replace(self._pin, is_early=is_early))
 
     def borrow_from(self, other: RaftReplayer) -> None:
         """Let lagging replicas take their missing entries from the Raft log of another store.
@@ -239,4 +259,5 @@ def data_dir_of(db_dir: Path) -> Path:
 def _make() -> Applying:
     from bkctl.cluster.raft_apply.apply_process import Applying
 
+    keep_memory()
     return Applying()

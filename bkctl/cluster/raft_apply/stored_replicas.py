@@ -53,14 +53,16 @@ class Replicas:
     def __init__(self, kv: KvStore, store_id: int) -> None:
         """Read which Regions the KV store has replicas of, and the applied Raft index of each.
 
-        The indexes are stored by Region ID in the attribute `applied`. Raise CorruptionError for a
-        corrupt record.
+        The indexes are stored by Region ID in the attribute `applied`, and the terms of those
+        entries, or 0 if unknown, in `applied_terms`. Raise CorruptionError for a corrupt record.
         """
         self._kv, self._store_id = kv, store_id
-        self.applied = {
-            region_id: _parse_apply_state(region_id, value).applied_index
-            for region_id, value in self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX)
-        }
+        self.applied: dict[int, int] = {}
+        self.applied_terms: dict[int, int] = {}
+        for region_id, value in self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX):
+            state = _parse_apply_state(region_id, value)
+            self.applied[region_id] = state.applied_index
+            self.applied_terms[region_id] = _applied_term(state)
         self._ids = {r for r, _ in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX)}
         self._created_by_split: dict[int, Replica] = {}
         self._fresh: list[Replica] = []
@@ -146,6 +148,12 @@ class Replicas:
         )
         replica.applied = replica.apply_state.applied_index
         return replica
+
+
+def _applied_term(state: raft_serverpb_pb2.RaftApplyState) -> int:
+    if state.applied_index == state.truncated_state.index:
+        return state.truncated_state.term
+    return state.commit_term if state.applied_index == state.commit_index else 0
 
 
 def _parse_apply_state(region_id: int, value: bytes) -> raft_serverpb_pb2.RaftApplyState:

@@ -26,15 +26,16 @@ from __future__ import annotations
 import struct
 import zlib
 from array import array
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import NamedTuple
 
 import lz4.block
 
 from bkctl.cluster.raft_log.log_file import LogFile
 from bkctl.cluster.raft_log.unsupported import MAX_PLAUSIBLE, unknown_number
-from bkctl.codec.varint import decode_uvarint
+from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError
 
 HEADER = struct.Struct(">QQ")
@@ -51,6 +52,7 @@ _LEAD_SIZE = 8
 _LZ4_RATIO = 255
 # TiKV ends batches at 1 MiB, and an entry is 8 MiB at most by default.
 _MAX_PLAIN = 256 << 20
+_COMPRESS_FROM = 256
 
 ENTRIES, CLEAN, COMPACT, PUT, DELETE = range(5)
 
@@ -147,7 +149,7 @@ def read_items(block: bytes) -> list[Item]:
     items: list[Item] = []
     try:
         count, pos = decode_uvarint(block, 0)
-        # This loop takes half the time of opening a log, so one-byte varints are decoded inline.
+        # One-byte varints are decoded inline, for speed.
         for _ in range(count):
             region_id, pos = block[pos], pos + 1
             if region_id >= 0x80:
@@ -304,6 +306,21 @@ def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
             f"bytes and holds {len(plain)}"
         )
     return plain
+
+
+def encode_entries(region_id: int, first: int, entries: Sequence[bytes]) -> bytes:
+    """Return a log batch, without a signature, that holds consecutive entries of one Region."""
+    stored, compression = b"".join(entries), NONE
+    if len(stored) >= _COMPRESS_FROM:
+        stored, compression = lz4.block.compress(stored), LZ4
+    ends = accumulate(map(len, entries))
+    items = b"".join(map(encode_uvarint, (1, region_id, ENTRIES_ITEM, len(entries), first, *ends)))
+    stored, items = (
+        part and part + zlib.crc32(part).to_bytes(CHECKSUM_SIZE, "little")
+        for part in (stored, items)
+    )
+    items_at = HEADER.size + len(stored)
+    return HEADER.pack(items_at + len(items) << 8 | compression, items_at) + stored + items
 
 
 def check_sums(stored: memoryview, header: BatchHeader, signature: int) -> None:

@@ -9,6 +9,7 @@ specifies the signature may itself be corrupt.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -52,7 +53,8 @@ def find_batch(file: LogFile, start: int) -> int | None:
     offset = start
     while offset + HEADER.size <= file.size:
         chunk = file.read_at(offset, _CHUNK + HEADER.size)
-        for place, size, items_at in _candidate_headers(chunk, file.size - offset):
+        candidates = _candidate_headers(chunk, file.size - offset)
+        for place, size, items_at in _without_stale(candidates, chunk, signatures):
             pos = offset + place
             items_size = size - items_at - CHECKSUM_SIZE
             work -= _CANDIDATE_COST
@@ -63,6 +65,24 @@ def find_batch(file: LogFile, start: int) -> int | None:
                 return pos
         offset += _CHUNK + 1
     return None
+
+
+def _without_stale(
+    candidates: list[tuple[int, int, int]], chunk: bytes, signatures: tuple[int, int]
+) -> Iterator[tuple[int, int, int]]:
+    """Skip the candidates whose items are in `chunk` and have a wrong checksum.
+
+    A recycled file is full of them. This check is limited to as many bytes as real batches have.
+    """
+    work = len(chunk)
+    for place, size, items_at in candidates:
+        end = place + size - CHECKSUM_SIZE
+        if place + size <= len(chunk) and size - items_at <= work:
+            work -= size - items_at
+            stored = int.from_bytes(chunk[end : place + size], "little")
+            if zlib.crc32(chunk[place + items_at : end]) ^ stored not in signatures:
+                continue
+        yield place, size, items_at
 
 
 def _has_plausible_items(file: LogFile, start: int, size: int) -> bool:

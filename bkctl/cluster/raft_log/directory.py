@@ -65,11 +65,16 @@ class LogFiles:
             file.reader.close()
         self.files = ()
 
+    @property
+    def newest(self) -> list[LogFile]:
+        """The newest file of the rewrite queue, if there is one, and that of the append queue."""
+        return list({file.id.queue: file for file in self.files}.values())
+
     def is_newest(self, file: LogFile) -> bool:
         """Return whether a Raft Engine file is the newest of its sequence (append or rewrite
         queue).
         """
-        return all(other.id.queue != file.id.queue or other.id <= file.id for other in self.files)
+        return any(other is file for other in self.newest)
 
     def is_recycled(self, file: LogFile) -> bool:
         """Return whether a file may have been recycled and overwritten since it was opened."""

@@ -1,47 +1,41 @@
 """Reads a Raft log from Raft Engine's files: snapshots them, scans them once, then serves entries.
 
 The scan keeps no entries in memory, only an index of the batches that hold the needed ones
-(`region_index`).
+(`region_index`). It has to read every file, because an idle Region's state can be in any of them.
+
+A running store overwrites its oldest append files, after it has rewritten what it still needs of
+them. The scan starts with those files, right after the snapshot (`read_ahead`), to stay ahead of
+the store. If it loses a file all the same, it takes a new snapshot of the files, and keeps what it
+has read of those that remain. Rewrite files are only ever deleted, so they are read last.
 """
 
 from __future__ import annotations
 
-import os
-import tempfile
-from array import array
-from collections import OrderedDict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-import numpy as np
-
-from bkctl.cluster.raft_log.batch import (
-    CHECKSUM_SIZE,
-    HEADER,
-    BatchHeader,
-    BatchSpan,
-    Item,
-    check_sums,
-    plain_entries,
-    read_header,
-    read_items,
-    read_spans,
-)
+from bkctl.cluster.raft_log.append_summary import AppendSummary
+from bkctl.cluster.raft_log.batch_blocks import BatchBlocks
 from bkctl.cluster.raft_log.batch_replay import Replay
 from bkctl.cluster.raft_log.directory import LogFiles
 from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.cluster.raft_log.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
-from bkctl.cluster.raft_log.region_index import RegionTable, pack_place, split_place
+from bkctl.cluster.raft_log.log_reads import LogReads
+from bkctl.cluster.raft_log.needed_entries import Applied, copy_entries, drop_applied
+from bkctl.cluster.raft_log.region_index import RegionTable, pack_place
 from bkctl.cluster.raft_log.unsupported import UnsupportedLogError
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.process.folders import temp_file_errors
 
 _ATTEMPTS = 20
+# After this many lost files, the store is faster than the read limit, and the waits are deferred.
+_LIMITED_ATTEMPTS = 3
+# Until the applied indexes are known, this many items are kept, which are about 1 GiB of the log.
+_ITEMS_AHEAD = 1_500_000
 _STORE = 0
-_CACHE_BYTES = 16 << 20
-_ITEM_BYTES = 300
+# The slots below this one are for rewrite files.
+_FIRST_APPEND_SLOT = 1 << 20
 
 
 class RaftEngineLog(RaftLog):
@@ -52,7 +46,12 @@ class RaftEngineLog(RaftLog):
     """
 
     def __init__(
-        self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
+        self,
+        path: Path,
+        tables: dict[int, RegionTable],
+        blocks: BatchBlocks,
+        notes: Sequence[str],
+        applied: Mapping[int, Applied] | None = None,
     ) -> None:
         """Create a readable Raft log from the result of scanning Raft Engine's files.
 
@@ -60,9 +59,10 @@ class RaftEngineLog(RaftLog):
         - `tables`: by Region ID, the index of the log batches that hold the Region's entries.
         - `blocks`: the reader of those log batches.
         - `notes`: one message for each file that was skipped.
+        - `applied`: by Region ID, the term of the entry before those in `tables`.
         """
         self.path, self.notes = path, tuple(notes)
-        self._tables, self._blocks = tables, blocks
+        self._tables, self._blocks, self._applied = tables, blocks, applied or {}
 
     def region_ids(self) -> list[int]:
         return sorted(region_id for region_id in self._tables if region_id != _STORE)
@@ -77,25 +77,23 @@ class RaftEngineLog(RaftLog):
         table = self._tables.get(_STORE)
         return None if table is None else table.get(key.value[0])
 
+    def term_of(self, region_id: int, index: int) -> int | None:
+        applied = self._applied.get(region_id)
+        if applied is not None and index == applied.log_index:
+            return applied.term
+        return super().term_of(region_id, index)
+
     def _stored(self, region_id: int) -> tuple[int, int] | None:
         table = self._tables.get(region_id)
         return None if table is None else (table.first, table.end - 1)
 
     def _entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
         for start, stop, place in self._tables[region_id].runs(low, high):
-            block, batch_location = self._blocks.block(place), self._blocks.where(place)
+            where = self._blocks.where(place)
             for index in range(start, stop):
-                try:
-                    data = block.entry(region_id, index)
-                except CorruptionError as e:
-                    raise CorruptionError(
-                        f"{batch_location} is invalid: {e}; the Raft log is corrupt"
-                    ) from None
-                if data is None:
-                    raise CorruptionError(
-                        f"{batch_location}: Raft log entry {index} of Region {region_id} is missing"
-                    )
-                yield parse_entry(data, region_id, index, batch_location)
+                yield parse_entry(
+                    self._blocks.entry(place, region_id, index), region_id, index, where
+                )
 
 
 class PinnedRaftEngine:
@@ -108,18 +106,23 @@ class PinnedRaftEngine:
         copy_to: Path | None = None,
         point_in_time: bool = False,
         open_file: OpenFile = PlainFile,
+        reads: LogReads | None = None,
     ) -> None:
         """Open the files of a Raft Engine log, so that they can be read later.
 
         `folders` are the log's directory and its spill directory, if any. If the store is running,
-        the needed log batches are copied to the directory `copy_to`. With `point_in_time`,
-        corruption in the newest file is treated as the end of the log.
+        the needed entries are copied to the directory `copy_to`. With `point_in_time`, corruption
+        in the newest file is treated as the end of the log. `reads` is what `open_file` reads with.
 
         Raise SourceError if the files are unreadable, and CorruptionError if there are none.
         """
         self._folders, self._open_file = folders, open_file
         self._copy_to, self._point_in_time = copy_to, point_in_time
         self._copy: LogFile | None = None
+        self._reads = reads or LogReads()
+        self._appended = _AppendScan()
+        # The offset at which the snapshot ends in the newest file of each queue.
+        self._written: dict[FileId, int] = {}
         self._pin()
 
     def __enter__(self) -> PinnedRaftEngine:
@@ -140,22 +143,50 @@ class PinnedRaftEngine:
         """The open files, in replay order."""
         return self._files.files
 
-    def read(self, keep_from: Mapping[int, int], *, rescues: bool = False) -> RaftEngineLog:
+    def renew(self) -> None:
+        """Move the snapshot to the present, reading only what was written since."""
+        self._files.close()
+        self._pin()
+
+    def read_ahead(self) -> None:
+        """Scan the oldest append files now, because a running store overwrites them next."""
+        try:
+            self._scan_append_queue(_ITEMS_AHEAD)
+        except (CorruptionError, UnsupportedLogError):
+            self._appended.restart()  # `read` finds and reports it
+
+    def read(
+        self,
+        keep_from: Mapping[int, int],
+        applied_terms: Mapping[int, int] | None = None,
+        *,
+        rescues: bool = False,
+    ) -> RaftEngineLog:
         """Scan all Raft Engine files, and return the Raft log that they contain.
 
-        `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
-        dropped. If a running store overwrites a file during the scan, the scan restarts with the
-        current files, so the log reflects a later time. Raise SourceError if that keeps happening.
+        See `PinnedRaftLog.read`. If a running store overwrites a file that is still to be read, the
+        log reflects a later time. Raise SourceError if that keeps happening.
 
         With `rescues`, compacted entries that are needed and still on disk are kept, including all
         entries of the Regions that are not in `keep_from`.
         """
-        for _ in range(_ATTEMPTS):
-            log = self._try_read(keep_from, rescues=rescues)
+        self._appended.narrow(keep_from)
+        for attempt in range(_ATTEMPTS):
+            # A running store may have compacted entries that the KV store snapshot still needs. For
+            # a stopped store, TiKV treats compacted entries as lost, even if they are on disk.
+            replay = Replay(
+                keep_from,
+                keeps_compacted=rescues or self._copy_to is not None,
+                keep_others=0 if rescues else None,
+            )
+            with self._reads.hurrying(attempt >= _LIMITED_ATTEMPTS):
+                log = None
+                if self._scan_append_queue():
+                    log = self._index(replay, keep_from, applied_terms or {})
             if log is not None:
+                self._reads.catch_up()
                 return log
-            self._files.close()
-            self._pin()
+            self.renew()
         raise SourceError(
             f"{self._folders[0]}: the store overwrote its Raft log {_ATTEMPTS} times while bkctl "
             "read it; try again when the store is less busy"
@@ -163,46 +194,74 @@ class PinnedRaftEngine:
 
     def _pin(self) -> None:
         self._files = LogFiles(self._folders, self._open_file)
-        self._until: dict[FileId, int] = {}
+        earlier, self._written = self._written, {}
+        self._is_scanned = False
         try:
-            for file in filter(self._files.is_newest, self._files.files):
-                self._until[file.id] = Walk(
-                    file, is_newest=True, point_in_time=True
-                ).written_until()
+            with self._reads.hurrying():
+                for file in self._files.newest:
+                    # The append queue must only not end before the rewrite queue does.
+                    if file.id.queue is Queue.REWRITE or self._copy_to is not None:
+                        walk = Walk(file, is_newest=True, point_in_time=True)
+                        self._written[file.id] = walk.written_until(earlier.get(file.id, 0))
         except BaseException:
             self._files.close()
             raise
 
-    def _try_read(self, keep_from: Mapping[int, int], *, rescues: bool) -> RaftEngineLog | None:
-        """Scan the files and return the log, or None if a file was overwritten
-        before it was read.
-        """
-        # A running store may have compacted entries that the KV store snapshot still needs. For a
-        # stopped store, TiKV treats compacted entries as lost, even if they are still on disk.
-        replay = Replay(
-            keep_from,
-            keeps_compacted=rescues or self._copy_to is not None,
-            keep_others=0 if rescues else None,
+    def _walk(self, file: LogFile) -> Walk:
+        return Walk(
+            file,
+            is_newest=self._files.is_newest(file),
+            until=self._written.get(file.id),
+            point_in_time=self._point_in_time,
         )
-        files: list[tuple[LogFile, int]] = []
-        for slot, file in enumerate(self._files.files):
-            walk = Walk(
-                file,
-                is_newest=file.id in self._until,
-                until=self._until.get(file.id),
-                point_in_time=self._point_in_time,
-            )
+
+    def _queue(self, queue: Queue) -> list[LogFile]:
+        return [file for file in self.files if file.id.queue is queue]
+
+    def _scan_append_queue(self, max_items: int | None = None) -> bool:
+        """Scan on to the snapshot's end or `max_items`; return False if a file was overwritten."""
+        scan = self._appended
+        for file in [] if self._is_scanned else scan.unread(self._queue(Queue.APPEND)):
+            if max_items is not None and scan.summary.size >= max_items:
+                return True
+            walk = self._walk(file)
             try:
-                _replay_file(replay, walk, file, slot)
+                scan.read(file, walk)
             except CorruptionError:
-                if self._files.is_recycled(file):
-                    return None
-                raise
-            if walk.torn_at is not None and self._files.is_recycled(file):
-                return None
-            files.append((file, walk.signature))
-        tables = replay.finish()
+                if not self._files.is_recycled(file):
+                    raise
+            else:
+                is_short = walk.torn_at is not None or walk.end < self._written.get(file.id, 0)
+                if not (is_short and self._files.is_recycled(file)):
+                    continue
+            scan.restart()
+            return False
+        self._is_scanned = True
+        return True
+
+    def _index(
+        self,
+        replay: Replay,
+        keep_from: Mapping[int, int],
+        applied_terms: Mapping[int, int],
+    ) -> RaftEngineLog | None:
+        """Replay both queues and return the log, or None if a needed entry was overwritten."""
+        files = self._appended.files(self._queue(Queue.APPEND))
+        for slot, file in enumerate(self._queue(Queue.REWRITE)):
+            walk = self._walk(file)
+            _replay_rewrite_file(replay, walk, file, slot)
+            files[slot] = file, walk.signature
         blocks = BatchBlocks(files)
+        for item, place in self._appended.summary.items():
+            try:
+                replay.append([item], place)
+            except CorruptionError as e:
+                raise CorruptionError(
+                    f"{blocks.where(place)}: {e}; the Raft log cannot be read"
+                ) from None
+        tables = replay.finish()
+        is_live = self._copy_to is not None
+        applied = drop_applied(tables, blocks, keep_from, applied_terms, is_live=is_live)
         notes = [
             (
                 f"{path}: skipped this Raft log file: files between it and the newest are missing, "
@@ -212,171 +271,65 @@ class PinnedRaftEngine:
         ]
         if self._copy_to is not None:
             try:
-                self._copy = copy_batches(tables.values(), blocks, self._copy_to)
+                self._copy, blocks = copy_entries(tables, blocks, self._copy_to)
             except CorruptionError:
-                if any(map(self._files.is_recycled, self._files.files)):
+                if any(map(self._files.is_recycled, self.files)):
                     return None
                 raise
-            blocks = BatchBlocks([(self._copy, UNSIGNED)])
             self._files.close()
-        return RaftEngineLog(self._folders[0], tables, blocks, notes)
+        return RaftEngineLog(self._folders[0], tables, blocks, notes, applied)
 
 
-def _replay_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
-    take = replay.append if file.id.queue is Queue.APPEND else replay.rewrite
+class _AppendScan:
+    """A scan of the append queue that can continue in a later snapshot of the files."""
+
+    def __init__(self) -> None:
+        self._keep_from: Mapping[int, int] = {}
+        self.restart()
+
+    def narrow(self, keep_from: Mapping[int, int]) -> None:
+        """Keep only the entries from these Raft indexes on, by Region ID."""
+        self._keep_from = keep_from
+        self.summary.narrow(keep_from)
+
+    def restart(self) -> None:
+        """Forget all that was read."""
+        self.summary = AppendSummary(self._keep_from)
+        # By file number, in order: the file's slot, its signature, and the offset that was reached.
+        self._read: dict[int, tuple[int, int, int]] = {}
+
+    def unread(self, files: Sequence[LogFile]) -> list[LogFile]:
+        """Forget the files before `files`, and return those that may have more to read."""
+        oldest = self._read.get(files[0].id.number)
+        if oldest is None:
+            self.restart()
+        else:
+            self.summary.forget_before(pack_place(oldest[0], 0))
+        last = max(self._read, default=-1)
+        return [
+            file
+            for file in files
+            if file.id.number > last or (file.id.number == last and self._read[last][2] < file.size)
+        ]
+
+    def read(self, file: LogFile, walk: Walk) -> None:
+        """Add the rest of a file to the summary."""
+        slot, _, start = self._read.get(
+            file.id.number, (_FIRST_APPEND_SLOT + len(self._read), 0, 0)
+        )
+        for rows in walk.rows(pack_place(slot, 0), start):
+            self.summary.add(rows)
+        self._read[file.id.number] = slot, walk.signature, walk.end
+
+    def files(self, files: Sequence[LogFile]) -> dict[int, tuple[LogFile, int]]:
+        """Return each of `files`, which have been read, with its signature, by its slot."""
+        found = ((file, self._read[file.id.number]) for file in files)
+        return {slot: (file, signature) for file, (slot, signature, _) in found}
+
+
+def _replay_rewrite_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
     for offset, items in walk:
         try:
-            take(items, pack_place(slot, offset))
+            replay.rewrite(items, pack_place(slot, offset))
         except UnsupportedLogError as e:
             raise e.at(f"{file.path}: the log batch at offset {offset}") from None
-        except CorruptionError as e:
-            raise CorruptionError(
-                f"{file.path}: the log batch at offset {offset}: {e}; the Raft log cannot be read"
-            ) from None
-
-
-# A running store recycles its files, which destroys their content. The batches with needed entries
-# are therefore copied when the log is opened; there are few, as applied entries are not kept. The
-# copies are identical, except that the signature is removed from the items' checksums.
-
-_SLOT = 0
-_ID = FileId(Queue.APPEND, 0)
-UNSIGNED = 0
-
-
-def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
-    """Copy the needed Raft log batches to a temporary file in `folder`, and return that file, open.
-
-    This protects the batches from a running store, which overwrites old Raft Engine files. `tables`
-    are the per-Region indexes that refer to the needed batches, and `blocks` reads the originals.
-    The indexes are updated to point into the copy, whose checksums include no per-file signature.
-    The file disappears when it is closed.
-
-    Raise StorageError if the file cannot be written, and CorruptionError if a batch is no longer
-    valid.
-    """
-    none = np.zeros(0, np.uint64)
-    old = np.unique(np.concatenate([none, *(np.array(table.places) for table in tables)]))
-    new = np.zeros(len(old), np.uint64)
-    with temp_file_errors(folder):
-        descriptor, name = tempfile.mkstemp(prefix="raft-", dir=folder)
-        with open(descriptor, "wb") as copy:
-            reader = PlainFile(Path(name))
-            os.unlink(name)
-            try:
-                for number, place in enumerate(old.tolist()):
-                    new[number] = pack_place(_SLOT, copy.tell())
-                    stored, signature = blocks.stored(place)[0], blocks.signature(place)
-                    signed = int.from_bytes(stored[-CHECKSUM_SIZE:], "little")
-                    copy.write(stored[:-CHECKSUM_SIZE])
-                    copy.write((signed ^ signature).to_bytes(CHECKSUM_SIZE, "little"))
-                size = copy.tell()
-            except BaseException:
-                reader.close()
-                raise
-    for table in tables:
-        moved = new[np.searchsorted(old, np.array(table.places))]
-        table.places = array("Q", moved.tobytes())
-    return LogFile(_ID, folder / "copy of the raft log", reader, size)
-
-
-class Block:
-    """One decompressed Raft Engine log batch, from which individual Raft entries can be read."""
-
-    def __init__(self, plain: bytes, items: list[Item]) -> None:
-        self._plain, self._items = plain, items
-        self._spans: dict[int, list[BatchSpan]] = {}
-        # An upper estimate of the memory used, in bytes.
-        self.size = len(plain) + _ITEM_BYTES * len(items) + sum(len(i.value) for i in items) * 8
-
-    def entry(self, region_id: int, index: int) -> bytes | None:
-        """Return the bytes of a Region's Raft entry, or None if this log batch does not hold it.
-
-        Raise CorruptionError if the batch's entry offsets are invalid.
-        """
-        spans = self._spans.get(region_id)
-        if spans is None:
-            spans = read_spans(self._items, region_id, len(self._plain))
-            self._spans[region_id] = spans
-        for first, bounds in reversed(spans):
-            place = index - first
-            if 0 <= place < len(bounds) - 1:
-                return self._plain[bounds[place] : bounds[place + 1]]
-        return None
-
-
-class BatchBlocks:
-    """Reads and caches the log batches of a list of Raft Engine files.
-
-    A batch is addressed by its `place`, an integer that packs its file's list index and its byte
-    offset.
-    """
-
-    def __init__(self, files: Sequence[tuple[LogFile, int]]) -> None:
-        """Prepare to read log batches from a list of Raft Engine files.
-
-        Each element of `files` is a file and its signature, the value that Raft Engine XORs into
-        the file's checksums.
-        """
-        self._files = files
-        self._cache: OrderedDict[int, Block] = OrderedDict()
-        self._cached = 0
-
-    def where(self, place: int) -> str:
-        """Return the file path and offset of a log batch as text for an error message.
-
-        `place` is the batch's location, packed into one integer by `pack_place`.
-        """
-        slot, offset = split_place(place)
-        return f"{self._files[slot][0].path}: the log batch at offset {offset}"
-
-    def signature(self, place: int) -> int:
-        """Return the per-file value that Raft Engine XORed into the checksum of a log batch.
-
-        `place` is the batch's file and offset, packed into one integer by `pack_place`.
-        """
-        return self._files[split_place(place)[0]][1]
-
-    def block(self, place: int) -> Block:
-        """Read and decompress one Raft Engine log batch, or return it from the cache.
-
-        `place` is the batch's file and offset, packed into one integer by `pack_place`. Raise
-        CorruptionError if the batch has become corrupt since the log was opened.
-        """
-        cached = self._cache.get(place)
-        if cached is not None:
-            self._cache.move_to_end(place)
-            return cached
-        stored, header = self.stored(place)
-        try:
-            items = read_items(stored[header.items_at : -CHECKSUM_SIZE])
-            block = Block(plain_entries(memoryview(stored), header), items)
-        except CorruptionError as e:
-            raise CorruptionError(
-                f"{self.where(place)} is invalid: {e}; the Raft log is corrupt"
-            ) from None
-        self._cache[place] = block
-        self._cached += block.size
-        while self._cached > _CACHE_BYTES and len(self._cache) > 1:
-            self._cached -= self._cache.popitem(last=False)[1].size
-        return block
-
-    def stored(self, place: int) -> tuple[bytes, BatchHeader]:
-        """Read and verify one Raft Engine log batch, and return its stored bytes and parsed header.
-
-        Raise CorruptionError if the batch is corrupt.
-        """
-        slot, offset = split_place(place)
-        file, signature = self._files[slot]
-        try:
-            header = read_header(file.read_at(offset, HEADER.size))
-            if header.size > file.size - offset:
-                raise CorruptionError("the Raft log batch is truncated")
-            data = file.read_at(offset, header.size)
-            check_sums(memoryview(data), header, signature)
-        except CorruptionError as e:
-            raise CorruptionError(
-                f"{self.where(place)} is corrupt: {e}, although it was valid when the Raft log "
-                "was opened"
-            ) from None
-        return data, header

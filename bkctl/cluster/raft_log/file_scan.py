@@ -13,6 +13,7 @@ an unknown format is neither corruption nor the end, and is refused (`unsupporte
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -27,7 +28,9 @@ from bkctl.cluster.raft_log.batch import (
     read_header,
     read_items,
 )
+from bkctl.cluster.raft_log.batch_run import BatchRun, valid_batches
 from bkctl.cluster.raft_log.batch_search import checksum, find_batch
+from bkctl.cluster.raft_log.item_rows import ItemRows, read_rows, rows_of
 from bkctl.cluster.raft_log.log_file import (
     EXPERIMENTAL,
     MAX_HEADER_SIZE,
@@ -41,6 +44,8 @@ from bkctl.errors import CorruptionError
 
 _WINDOW = 4 << 20
 _ZEROS = bytes(_WINDOW)
+# Bulk reads start small, because the written part of a file may be short, and then double.
+_FIRST_BULK, _MAX_BULK = 128 << 10, 4 << 20
 
 
 class _MalformedBatchError(CorruptionError):
@@ -59,7 +64,7 @@ class Walk:
 
     The iteration sets `signature`, the value that the file's item checksums are XORed with. If the
     file ends in an incomplete write, it also sets `torn_at` to the offset of that write. If it
-    fails, `failed_at` is the offset of the corruption.
+    fails, `failed_at` is the offset of the corruption. `end` is the offset up to which it has read.
     """
 
     def __init__(
@@ -81,62 +86,110 @@ class Walk:
         """
         self._file, self._is_newest, self._until = file, is_newest, until
         self._point_in_time, self._resumed = point_in_time, resumed
-        self.failed_at = 0
+        self.failed_at = self.end = 0
+        self._bulk_size = _FIRST_BULK
         self._window = b""
         self._window_at = 0
         self.signature = 0
-        self._alignment = 0
+        self._alignment = self._start = 0
         self.torn_at: int | None = None
 
     def __iter__(self) -> Iterator[FoundBatch]:
+        if self._begin(0):
+            while (found := self._next()) is not None:
+                yield found
+
+    def rows(self, place: int, start: int = 0) -> Iterator[ItemRows]:
+        """Yield the same items as the iteration, but in bulk, which is many times faster.
+
+        `place` is the location of the file's first byte, and `start` is the `end` of an earlier
+        walk that this one continues.
+        """
+        if not self._begin(start):
+            return
+        bulk_from = 0
+        while True:
+            rows = None
+            if self.end >= bulk_from and (found := self._valid_run()) is not None:
+                data, run = found
+                bulk_from = self.end + int(run.ends[-1])
+                # If this fails, the batches are read one by one, which locates the failure.
+                with contextlib.suppress(CorruptionError, UnsupportedLogError):
+                    rows = read_rows(data, run, place + self.end)
+                    self.end = bulk_from
+            if rows is None:
+                batch = self._next()
+                if batch is None:
+                    return
+                rows = rows_of([(place + batch.offset, batch.items)])
+            yield rows
+
+    def written_until(self, start: int = 0) -> int:
+        """Return the offset at which the valid batches of the Raft Engine file end.
+
+        `start` is an earlier result for the same file, so that only later writes are read.
+        """
+        try:
+            if not self._begin(start):
+                return 0
+        except (CorruptionError, UnsupportedLogError):
+            return 0  # the iteration reports it
+        while self.end < self._file.size:
+            if (found := self._valid_run()) is not None:
+                self.end += int(found[1].ends[-1])
+                continue
+            try:
+                self.end += self._batch(self.end)[0]
+            except (CorruptionError, UnsupportedLogError):
+                next_pos = self._skip_padding(self.end)
+                if next_pos is None:
+                    break
+                self.end = next_pos
+        return self.end
+
+    def _begin(self, start: int) -> bool:
+        """Read the file's header, and go to the first batch or to `start`; False if it has none."""
         format_ = self._resumed or self._read_format()
         if format_ is None:
-            return
+            return False
         self.signature = format_.signature(self._file.id.number)
-        self._alignment = format_.alignment
-        pos = format_.start
-        while pos < self._file.size:
+        self._alignment, self._start = format_.alignment, format_.start
+        self.end = max(start, format_.start)
+        return True
+
+    def _next(self) -> FoundBatch | None:
+        """Return the batch at the offset `end` and move past it, or None if the log ends there."""
+        while (pos := self.end) < self._file.size:
             try:
                 size, items = self._batch(pos)
             except UnsupportedLogError as e:
                 raise self._unsupported_error(pos, e) from None
             except CorruptionError as e:
-                if pos == format_.start and is_experimental_batch(self._file, pos):
+                if pos == self._start and is_experimental_batch(self._file, pos):
                     raise self._unsupported_error(0, UnsupportedLogError(EXPERIMENTAL)) from None
                 next_pos = self._skip_padding(pos)
-                if next_pos is None:
-                    if self._is_end(pos, e):
-                        return
-                    continue
-                pos = next_pos
+                if next_pos is not None:
+                    self.end = next_pos
+                elif self._is_end(pos, e):
+                    break
             else:
                 if self._until is not None and pos >= self._until:
-                    return
-                yield FoundBatch(pos, items)
-                pos += size
-
-    def written_until(self) -> int:
-        """Return the offset at which the written data in the Raft Engine file ends.
-
-        Only the batch headers are read to find it.
-        """
-        try:
-            format_ = self._read_format()
-        except UnsupportedLogError:
-            format_ = None  # the iteration reports it
-        if format_ is None:
-            return self._file.size
-        self._alignment = format_.alignment
-        pos = format_.start
-        while pos < self._file.size:
-            try:
-                pos += read_header(self._file.read_at(pos, HEADER.size)).size
-            except CorruptionError:
-                next_pos = self._skip_padding(pos)
-                if next_pos is None:
                     break
-                pos = next_pos
-        return pos
+                self.end += size
+                return FoundBatch(pos, items)
+        return None
+
+    def _valid_run(self) -> tuple[bytes, BatchRun] | None:
+        """Return the next bytes and the valid batches that they start with, if there are any."""
+        size = min(
+            self._bulk_size, (self._file.size if self._until is None else self._until) - self.end
+        )
+        if self._alignment or size <= 0:
+            return None
+        self._bulk_size = min(2 * self._bulk_size, _MAX_BULK)
+        data = self._file.read_at(self.end, size)
+        run = valid_batches(data, self.signature)
+        return (data, run) if len(run.starts) else None
 
     def _read_format(self) -> FileFormat | None:
         """Return the file's format, or None if a crash left the file without a header."""

@@ -12,8 +12,6 @@ from enum import Enum
 from pathlib import Path
 from typing import Protocol
 
-from google.protobuf.message import DecodeError
-
 from bkctl.cluster.raft_log.unsupported import UnsupportedLogError, unknown_number
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
@@ -127,7 +125,15 @@ class PinnedRaftLog(Protocol):
     def close(self) -> None:
         """Close the files and the log that was read from them; may be called twice."""
 
-    def read(self, keep_from: Mapping[int, int]) -> RaftLog:
+    def renew(self) -> None:
+        """Move a snapshot that was taken early to the present; this takes milliseconds."""
+
+    def read_ahead(self) -> None:
+        """Do the part of `read` that must not wait in a running store; this call is optional."""
+
+    def read(
+        self, keep_from: Mapping[int, int], applied_terms: Mapping[int, int] | None = None
+    ) -> RaftLog:
         """Read the open files and return the Raft log. Call this only once.
 
         The returned log is usable until this object is closed.
@@ -135,6 +141,9 @@ class PinnedRaftLog(Protocol):
         `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
         dropped. Needed entries are kept even if a running store has compacted them since the KV
         store snapshot. For other Regions, all uncompacted entries are kept.
+
+        For a Region in `applied_terms`, the first needed entry is already applied, so that only
+        `term_of` is asked for it. The value is that term if the KV store records it, or else 0.
 
         Raise CorruptionError for corrupt data, SourceError if the files are unreadable or change
         too fast, and StorageError if temporary files cannot be written.
@@ -200,14 +209,4 @@ def _parse_command(entry: eraftpb_pb2.Entry) -> Command | None:
             "the Raft log entry uses the write format of partitioned-raft-kv, which is not "
             "supported"
         )
-    else:
-        try:
-            # Fast path for commands without unknown fields, at a sixth of the cost.
-            command = Command.FromString(data)
-            size = command.ByteSize()
-            command.DiscardUnknownFields()
-            if command.ByteSize() == size:
-                return command
-        except DecodeError:
-            pass
     return parse(Command, data)

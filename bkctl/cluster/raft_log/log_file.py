@@ -27,6 +27,7 @@ from msgspec import Struct
 from bkctl.cluster.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
 from bkctl.errors import CorruptionError
 from bkctl.process.host_errors import read_failure
+from bkctl.sst.format.file_reader import Pread
 
 MAGIC = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5"
 _NUMBER_SIZE = 8
@@ -93,17 +94,18 @@ OpenFile = Callable[[Path], LogFileReader]
 class PlainFile:
     """A reader of one unencrypted Raft Engine file."""
 
-    def __init__(self, path: Path) -> None:
-        """Open the file; may raise OSError."""
+    def __init__(self, path: Path, pread: Pread = os.pread) -> None:
+        """Open the file to read it with `pread`; may raise OSError."""
+        self._pread = pread
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def read_at(self, offset: int, size: int) -> bytes:
-        data = os.pread(self._descriptor, size, offset)
+        data = self._pread(self._descriptor, size, offset)
         if len(data) in (0, size):
             return data
         parts = [data]
         got = len(data)
-        while got < size and (data := os.pread(self._descriptor, size - got, offset + got)):
+        while got < size and (data := self._pread(self._descriptor, size - got, offset + got)):
             parts.append(data)
             got += len(data)
         return b"".join(parts)

@@ -12,6 +12,7 @@ from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog
 from bkctl.cluster.raft_log.log_file import LogFileReader, PlainFile
+from bkctl.cluster.raft_log.log_reads import LogReads
 from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.errors import StorageError
 from bkctl.store.datadir.layout import locate
@@ -27,26 +28,32 @@ def pin_raft_log(
     is_live: bool,
     point_in_time: bool = False,
     at_rest: AtRest | None = None,
+    reads: LogReads | None = None,
+    is_early: bool = False,
 ) -> PinnedRaftLog:
     """Take a snapshot of the Raft log at `place`, and return it for later reading.
 
-    Call this after snapshotting the KV store, so that no write is missed.
+    Call this or the result's `renew` after snapshotting the KV store, so that no write is missed.
 
     - `folder`: a private directory for temporary files.
     - `is_live`: whether a process has the store open.
     - `point_in_time`: whether to keep the data before corruption at the end of the log, as TiKV
       does, instead of failing.
     - `at_rest`: the store's encryption keys, if it is encrypted at rest.
+    - `reads`: the restrictions on reading the store.
+    - `is_early`: whether the caller will call `renew`.
 
     Raise SourceError for unreadable files, CorruptionError for missing or corrupt files, and
     StorageError if `folder` runs out of space.
     """
+    reads = reads or LogReads()
     if isinstance(place, EnginePlace):
         return PinnedRaftEngine(
             place.folders,
             copy_to=folder if is_live else None,
             point_in_time=point_in_time,
-            open_file=PlainFile if at_rest is None else functools.partial(_open_encrypted, at_rest),
+            open_file=functools.partial(_open_file, at_rest, reads),
+            reads=reads,
         )
     layout = locate(
         place.path, place.wal_dir, None if at_rest is None else at_rest.place.master_key
@@ -54,13 +61,19 @@ def pin_raft_log(
     if layout.at_rest is None:
         # The dictionaries are in the data directory, even if the Raft log is on another disk.
         layout = replace(layout, at_rest=at_rest)
-    return PinnedRaftRocks(layout, folder, point_in_time=point_in_time)
+    return PinnedRaftRocks(
+        layout, folder, point_in_time=point_in_time, policy=reads.store.policy, is_early=is_early
+    )
 
 
-def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
+def _open_file(at_rest: AtRest | None, reads: LogReads, path: Path) -> LogFileReader:
     """Open a possibly encrypted Raft Engine file; raise OSError if it no longer exists."""
+    if at_rest is None:
+        return PlainFile(path, reads.pread)
     try:
-        return at_rest.open(path)
+        reader = at_rest.open(path)
     except StorageError:
         path.stat()
         raise
+    reader.read_with(reads.pread)
+    return reader

@@ -122,6 +122,11 @@ class RegionTable:
             index = min(index, self._keep)
         self._drop(index)
 
+    def forget(self, index: int) -> None:
+        """Forget the Region's Raft entries below `index`, even if they were needed."""
+        self._drop(index)
+        self.trim()
+
     def put(self, key: bytes, value: bytes) -> None:
         """Set one of the key-value records that Raft Engine stores for the Region, such as its Raft
         state.

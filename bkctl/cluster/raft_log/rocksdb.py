@@ -12,14 +12,23 @@ components/engine_rocks/src/raft_engine.rs and components/keys.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.cluster.raft_log.rocksdb_wal import replay_wal
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
+from bkctl.process import heartbeat
+from bkctl.process.threads import Threads
 from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.open_and_link import is_open
+from bkctl.store.datadir.priority import Priority
+from bkctl.store.datadir.read_policy import UNRESTRICTED, ReadPolicy
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 
@@ -110,20 +119,47 @@ class PinnedRaftRocks:
     """A context manager that holds a snapshot of a Raft log's RocksDB for later reading."""
 
     def __init__(
-        self, layout: StoreLayout, work_dir: Path | None = None, *, point_in_time: bool = False
+        self,
+        layout: StoreLayout,
+        work_dir: Path | None = None,
+        *,
+        point_in_time: bool = False,
+        policy: ReadPolicy = UNRESTRICTED.policy,
+        is_early: bool = False,
     ) -> None:
         """Take a snapshot of the RocksDB that holds the Raft log.
 
         `layout` locates the RocksDB's files, and `work_dir` is the directory for temporary files.
-        With `point_in_time`, corruption in the WAL is treated as its end.
+        With `point_in_time`, corruption in the WAL is treated as its end. `policy` is that of the
+        KV store. With `is_early`, the snapshot is only prepared, and `renew` takes it.
         """
         kind = StoreSnapshot
         if layout.at_rest is not None:
             from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 
             kind = EncryptedSnapshot
-        self._view = kind(layout, work_dir, point_in_time=point_in_time)
+        take = partial(
+            kind,
+            layout,
+            work_dir,
+            heartbeat.is_cancelled,
+            point_in_time=point_in_time,
+            read_limit=policy.bytes_per_second,
+            priority=Priority.LOW if policy.is_low_priority else Priority.NORMAL,
+        )
         self._database: Database | None = None
+        self._view: Future[StoreSnapshot]
+        self._prepared: Future[None] = Future()
+        self._captured: Future[None] = Future()
+        self._is_due = threading.Event()
+        if is_early:
+            thread = Threads(1)
+            self._view = thread.submit(self._take_when_due, take, is_open(layout.db_dir))
+            thread.shutdown(wait=False)
+            self._wait_for(self._prepared)
+        else:
+            self._view = Future()
+            self._view.set_result(take())
 
     def __enter__(self) -> PinnedRaftRocks:
         return self
@@ -136,16 +172,52 @@ class PinnedRaftRocks:
         if self._database is not None:
             self._database.close()
             self._database = None
-        self._view.close()
+        self._is_due.set()
+        if self._view.exception() is None:
+            self._view.result().close()
 
-    def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
+    def renew(self) -> None:
+        """Take the snapshot that was prepared; its WAL is then copied in the background."""
+        self._is_due.set()
+        self._wait_for(self._captured)
+
+    def read_ahead(self) -> None:
+        """Do nothing, because the store cannot change the files of the snapshot."""
+
+    def read(
+        self, keep_from: Mapping[int, int], applied_terms: Mapping[int, int] | None = None
+    ) -> RocksRaftLog:
         """Replay the RocksDB's WAL, and return the open Raft log.
 
         `keep_from` maps a Region ID to the first Raft index that is needed. If a running store has
         compacted such entries, they are kept as long as their deletion is still in the WAL.
         """
-        self._database = replay_wal(self._view, keep_from)
-        return RocksRaftLog(self._view.source, self._database)
+        view = heartbeat.result_of(self._view)
+        view.charge_logs()
+        self._database = replay_wal(view, keep_from)
+        return RocksRaftLog(view.source, self._database)
+
+    def _take_when_due(self, take: Callable[..., StoreSnapshot], is_live: bool) -> StoreSnapshot:
+        def pause(view: StoreSnapshot | None) -> None:
+            _note(self._prepared)
+            self._is_due.wait()
+
+        if not is_live:
+            pause(None)
+        return take(on_prepared=pause, on_captured=lambda view: _note(self._captured))
+
+    def _wait_for(self, step: Future[None]) -> None:
+        """Wait until the snapshot has reached a step, and raise its error if it failed before."""
+        either: list[Future[Any]] = [step, self._view]
+        while not wait(either, heartbeat.BEAT_SECONDS, FIRST_COMPLETED).done:
+            heartbeat.beat()
+        if not step.done():
+            self._view.result()
+
+
+def _note(step: Future[None]) -> None:
+    if not step.done():
+        step.set_result(None)
 
 
 def _key(region_id: int) -> bytes:

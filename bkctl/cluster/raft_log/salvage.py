@@ -16,9 +16,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.cluster.raft_log.batch import HEADER, read_header
+from bkctl.cluster.raft_log.batch_blocks import BatchBlocks
 from bkctl.cluster.raft_log.batch_replay import Replay
 from bkctl.cluster.raft_log.batch_search import checksum, find_batch
-from bkctl.cluster.raft_log.engine import BatchBlocks, PinnedRaftEngine, RaftEngineLog
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft_log.file_scan import FoundBatch, Walk
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, parse_state
 from bkctl.cluster.raft_log.log_file import MAX_HEADER_SIZE, FileFormat, LogFile, Queue
@@ -46,7 +47,7 @@ class SalvagedLog(Struct, frozen=True):
 
 def lost_log(path: Path, damage: str) -> SalvagedLog:
     """Return an empty stand-in for the Raft log at `path`, of which nothing can be read."""
-    return SalvagedLog(RaftEngineLog(path, {}, BatchBlocks([]), ()), damage)
+    return SalvagedLog(RaftEngineLog(path, {}, BatchBlocks({}), ()), damage)
 
 
 def salvage_log(pinned: PinnedRaftLog, keep_from: Mapping[int, int], path: Path) -> SalvagedLog:
@@ -75,7 +76,7 @@ def _salvage_engine(
         for region_id, table in after.items()
         if _is_complete(table, keep_from.get(region_id, 0), region_id, path)
     }
-    blocks = BatchBlocks(list(zip(pinned.files, signatures, strict=True)))
+    blocks = BatchBlocks(dict(enumerate(zip(pinned.files, signatures, strict=True))))
     log = RaftEngineLog(path, before | complete, blocks, ())
     return SalvagedLog(log, damage, frozenset(complete))
 

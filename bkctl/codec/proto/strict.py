@@ -15,6 +15,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from bkctl.errors import CorruptionError
 
 _Message = TypeVar("_Message", bound=Message)
+_SMALL = 64 << 10
 
 
 def parse(kind: type[_Message], data: bytes) -> _Message:
@@ -31,6 +32,13 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
             f"the data is truncated or corrupt, and cannot be parsed as a {kind.DESCRIPTOR.name} "
             "message (protobuf)"
         ) from None
+    if len(data) <= _SMALL:
+        # Most messages have no unknown fields, which this proves at a fraction of the cost.
+        size = message.ByteSize()
+        message.DiscardUnknownFields()
+        if message.ByteSize() == size:
+            return message
+        message.ParseFromString(data)
     _check_fields(message)
     return message
 

@@ -127,7 +127,7 @@ class SourceAccess(OptionGroup, frozen=True):
             "--read-limit",
             metavar="SIZE",
             help=(
-                "Maximum bytes per second to read from each store's SST, blob and WAL files, such "
+                "Maximum bytes per second to read from each store's data files and logs, such "
                 "as 50MiB. Default: no limit."
             ),
         ),

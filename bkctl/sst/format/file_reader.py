@@ -62,6 +62,10 @@ class FileReader:
             raise _failure(self._path, "read", e) from None
         return data
 
+    def read_with(self, pread: Pread) -> None:
+        """Use `pread` for all further reads."""
+        self._pread = pread
+
     def fileno(self) -> int:
         """Return the file descriptor of the open file."""
         return self._fd

@@ -61,6 +61,7 @@ class EncryptedSnapshot(StoreSnapshot):
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
         on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
         """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
@@ -86,6 +87,7 @@ class EncryptedSnapshot(StoreSnapshot):
             rebuilds=rebuilds,
             read_limit=read_limit,
             priority=priority,
+            on_prepared=on_prepared,
             on_captured=on_captured,
         )
 

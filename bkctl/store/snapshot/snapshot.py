@@ -91,6 +91,7 @@ class StoreSnapshot:
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
         on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
         """Take a consistent snapshot of a store's files, without changing the store.
@@ -105,6 +106,8 @@ class StoreSnapshot:
         - `rebuilds`: whether `salvages` may also rebuild a lost MANIFEST (`manifest_rescue`).
         - `read_limit`: the bytes per second that all readers together may read, or None.
         - `priority`: the CPU and I/O priority of the processes that read the snapshot.
+        - `on_prepared`: is called for a running store when the slow part of the capture is done, so
+          that the rest takes milliseconds.
         - `on_captured`: is called at the moment that the snapshot shows, before its directory is
           filled.
 
@@ -145,7 +148,7 @@ class StoreSnapshot:
                     point_in_time=point_in_time,
                     rebuilds=rebuilds,
                 )
-            self._pin(rescue, on_captured)
+            self._pin(rescue, on_prepared, on_captured)
             self._publish_policy()
             self.edits, self.lineage = self.state.edits, self._lineage()
             self.has_wal = any(self.db_dir.glob("*.log"))
@@ -198,6 +201,11 @@ class StoreSnapshot:
     def held_back_bytes(self) -> int:
         """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
         return self.held.deleted_bytes() + self.held_blobs.deleted_bytes()
+
+    @property
+    def reads(self) -> StoreReads:
+        """The restrictions on reading the store, which also apply to its Raft log."""
+        return self._reads
 
     @property
     def folder(self) -> Path:
@@ -300,7 +308,10 @@ class StoreSnapshot:
         self._read_state()
 
     def _pin(
-        self, rescue: ManifestRescue | None, on_captured: Callable[[StoreSnapshot], None]
+        self,
+        rescue: ManifestRescue | None,
+        on_prepared: Callable[[StoreSnapshot], None],
+        on_captured: Callable[[StoreSnapshot], None],
     ) -> None:
         """Capture the store's files, and fill the snapshot's directory."""
         layout, point_in_time = self._layout, self._point_in_time
@@ -308,6 +319,9 @@ class StoreSnapshot:
             layout, self.held, self.held_blobs, self._read, rescue, point_in_time=point_in_time
         )
         with contextlib.closing(capture):
+            if self.is_live:
+                capture.run(self._is_cancelled, is_live=True)
+                on_prepared(self)
             for _ in range(_ATTEMPTS):
                 capture.run(self._is_cancelled, is_live=self.is_live)
                 if not layout.recycles_wal:

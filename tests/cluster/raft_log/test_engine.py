@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft_log import engine
+from bkctl.cluster.raft_log import batch_blocks
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft_log.log import StoreKey
 from bkctl.cluster.raft_log.log_file import PlainFile
@@ -176,7 +176,7 @@ def test_a_corrupt_state_is_reported(tmp_path: Path) -> None:
 
 
 def test_few_blocks_are_kept_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine, "_CACHE_BYTES", 3000)
+    monkeypatch.setattr(batch_blocks, "_CACHE_BYTES", 3000)
     make_log(tmp_path)
     reads: list[int] = []
 

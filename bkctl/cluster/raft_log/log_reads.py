@@ -1,0 +1,53 @@
+"""Reads Raft Engine's files under the store's read policy, and ends the work if it is cancelled."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from bkctl.errors import CancelledError
+from bkctl.process import heartbeat
+from bkctl.process.files.page_cache import read_sparing
+from bkctl.store.datadir.read_policy import UNRESTRICTED, StoreReads
+
+# Smaller reads are counted together, because each wait for the limit costs several system calls.
+_MIN_CHARGE = 64 << 10
+
+
+class LogReads:
+    """Reads with the policy of `store`, but can defer the waits for its read limit."""
+
+    def __init__(self, store: StoreReads = UNRESTRICTED) -> None:
+        self.store = store
+        self._uncharged = self._deferred = 0
+        self._is_hurrying = False
+
+    def pread(self, descriptor: int, length: int, offset: int) -> bytes:
+        """Read like `os.pread`; raise CancelledError if the work was cancelled."""
+        if heartbeat.is_cancelled():
+            raise CancelledError(0)
+        read = read_sparing if self.store.policy.spares_cache else os.pread
+        data = read(descriptor, length, offset)
+        if self._is_hurrying:
+            self._deferred += len(data)
+        else:
+            self._uncharged += len(data)
+            if self._uncharged >= _MIN_CHARGE:
+                uncharged, self._uncharged = self._uncharged, 0
+                self.store.charge(uncharged)
+        return data
+
+    @contextlib.contextmanager
+    def hurrying(self, is_urgent: bool = True) -> Iterator[None]:
+        """Read without waiting for the limit, in a race with the store, until `catch_up`."""
+        self._is_hurrying = is_urgent
+        try:
+            yield
+        finally:
+            self._is_hurrying = False
+
+    def catch_up(self) -> None:
+        """Wait until the read limit covers the reads that did not wait for it."""
+        deferred, self._deferred = self._deferred, 0
+        self.store.charge(deferred)
