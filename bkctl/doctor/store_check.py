@@ -21,6 +21,7 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
+from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.store.datadir.store_ident import API_V2, StoreIdent
@@ -89,6 +90,9 @@ def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> Sto
             raise
         except AccessError as e:
             return replace(seen, error=str(e), is_denied=True)
+        except PermissionError as e:
+            denial = read_failure(f"{e.filename or options.path}:", e)
+            return replace(seen, error=str(denial), is_denied=True)
         except BkctlError as e:
             error = str(e)
     return replace(seen, error=error)

@@ -17,7 +17,14 @@ from bkctl.backup.plan.build_plan import may_have_schemas_in
 from bkctl.backup.plan.tidb_safe_point import latest_pairs
 from bkctl.backup.worker.messages import RangeFailed, RangesEnded
 from bkctl.cluster.stores import Stores
-from bkctl.errors import AccessError, BkctlError, CancelledError, ShortageError, WorkerDiedError
+from bkctl.errors import (
+    AccessError,
+    BkctlError,
+    CancelledError,
+    LowSpaceError,
+    ShortageError,
+    WorkerDiedError,
+)
 from bkctl.process.events import Listener
 from bkctl.process.pool import Emitted, JobLost, PoolEvent
 from bkctl.repository.backup_dir.report import Report
@@ -114,6 +121,9 @@ def run_trial(
         return trial
     if report.status == "cancelled":
         raise CancelledError(0)
+    for error in report.errors:
+        if error.kind == LowSpaceError.kind:
+            raise LowSpaceError(error.message)
     if report.errors and executor.failure is not None:
         raise executor.failure
     trial.minority = tuple(sorted({*trial.minority, *report.minority}))

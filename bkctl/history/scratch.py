@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
-from bkctl.errors import StorageError
+from bkctl.errors import TempSpaceError
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.temp_space import ran_out_of_space
 
 
 @contextlib.contextmanager
 def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
-    """Create a database that is removed at the end, and report its failures as StorageError."""
+    """Create a database that is removed at the end, and report its failures as TempSpaceError."""
     with PrivateFolder("bkctl-history-", work_dir) as folder:
         try:
             with contextlib.closing(sqlite3.connect(folder / "scratch.db")) as database:
                 database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
                 yield database
         except sqlite3.OperationalError as e:
-            raise StorageError(
+            if "disk is full" in str(e):  # Python 3.10 does not provide SQLite's error codes
+                raise ran_out_of_space(folder, OSError(errno.ENOSPC, str(e))) from None
+            raise TempSpaceError(
                 f"cannot write temporary files in {folder.parent}: {e}. Set --work-dir or TMPDIR "
                 "to a writable directory with free space"
             ) from None

@@ -19,6 +19,7 @@ from typing import Any
 from bkctl.errors import BkctlError, CancelledError, ShortageError, WorkerDiedError
 from bkctl.process import heartbeat, processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
+from bkctl.process.host_errors import read_failure
 from bkctl.process.shared import Heartbeats, shared
 from bkctl.process.shortage import describe_failure, shortage_from_error
 
@@ -217,6 +218,8 @@ def _serve(
             connection.send((_END, None))
         except BkctlError as e:
             connection.send((_ERROR, e))
+        except PermissionError as e:
+            connection.send((_ERROR, read_failure(f"{e.filename or 'a file'}:", e)))
         except Exception as e:
             if (shortage := shortage_from_error(e)) is None:
                 raise

@@ -78,6 +78,7 @@ SkipDamaged = Annotated[
     ),
 ]
 _PARTIAL = 8
+_MAX_SHOWN = 50
 
 
 def scan(
@@ -116,10 +117,14 @@ def scan(
             _print(found)
         for message in () if salvage is None else salvage.warnings:
             log.warning("note", message)
-        for each in found.lost:
+        for each in found.lost[:_MAX_SHOWN]:
             log.warning("lost", f"lost: {found.tables.describe(each)}")
-        for each in (uncertain := found.uncertain()):
+        if (more := len(found.lost) - _MAX_SHOWN) > 0:
+            log.warning("lost", f"lost: {more:,} more key ranges, which --json lists")
+        for each in (uncertain := found.uncertain())[:_MAX_SHOWN]:
             log.warning("note", found.tables.describe(each, "uncertain keys"))
+        if (more := len(uncertain) - _MAX_SHOWN) > 0:
+            log.warning("note", f"{more:,} more key ranges are uncertain; see bkctl show --json")
         if missing := found.not_covered():
             found.load_names(missing.ranges[0].start_key, missing.ranges[0].end_key)
             log.warning("not_covered", f"no backup in the chain covers keys {missing}")

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 import pyarrow as pa
 import zstandard
 
-from bkctl.errors import StorageError
+from bkctl.errors import BkctlError
 from bkctl.export.formats.arrow import to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.process import heap
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.page_cache import drop_synced
-from bkctl.process.shortage import os_error_reason, write_error_advice
+from bkctl.process.folders import write_failure
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
 
@@ -137,11 +137,8 @@ class OutputFile:
             self._file.close()
         self.path.unlink(missing_ok=True)
 
-    def _error(self, error: OSError) -> StorageError:
-        return StorageError(
-            f"{self.path}: cannot write the export file: "
-            f"{os_error_reason(error)}{write_error_advice(error)}"
-        )
+    def _error(self, error: OSError) -> BkctlError:
+        return write_failure(self.path, "cannot write the export file", error)
 
 
 class TextFile:

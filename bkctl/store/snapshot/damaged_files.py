@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, StorageError
+from bkctl.process.temp_space import require_temp_space
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.damage import REBUILD_OPTIONS, UncertainKeys
@@ -85,7 +86,7 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
 
     If Region metadata is lost, raise CorruptionError; with `rebuilds`, record that in the
     snapshot's `damage` instead, and record lost transaction records there as uncertain keys. Raise
-    StorageError if there is no space for the repaired copies.
+    TempSpaceError if there is no space for the repaired copies.
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
@@ -138,6 +139,7 @@ def _heal_file(snapshot: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
         except StorageError as e:
             raise CorruptionError(str(e).replace(str(path), display_path)) from None
         if damage:
+            require_temp_space(snapshot.db_dir, file.size, f"{display_path}: a repaired copy")
             snapshot.replace_file(file.name, Patch(reader, display_path).pieces(damage))
     if damage.filters:
         snapshot.damage.repairs.append(f"{display_path}: a filter block is corrupt, and is ignored")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from bkctl.errors import StorageError, TempSpaceError
+from bkctl.errors import TempSpaceError
 from bkctl.store.datadir import memfd as memory
 from bkctl.store.db import encrypted_fallback_scan as memory_scan
 from bkctl.store.db.encrypted_database import EncryptedDatabase
@@ -259,7 +259,7 @@ def test_running_out_of_memory_is_not_corruption(
 
     monkeypatch.setattr(rocksdict, "Rdict", Full)
     with pytest.raises(
-        StorageError, match="replayed in this temporary directory: No space left on device"
+        TempSpaceError, match=r"No space left on device: they need more than .* MiB.*--work-dir"
     ):
         flush._flush(killed_store / "db", killed_store)
 
