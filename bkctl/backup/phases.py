@@ -72,6 +72,7 @@ if TYPE_CHECKING:
 _SEGMENTS = 1 << 15
 # The report is not encrypted, and each split of a range adds a user key to it.
 _MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
+_MIN_RENEWED_PIECE_SIZE = 256 << 10
 
 
 def run_plan(
@@ -336,7 +337,8 @@ def _run(
     context: RunContext,
     size_of: Callable[[BackupRange], int] | None = None,
 ) -> RunResult:
-    batch_size = job.request.batch_size
+    # The ranges of a batch share a scan, which reads ahead before the first one is finished.
+    batch_size = 1 if job.fineness > 1 else job.request.batch_size
     # In salvage mode, failed ranges are read again from the same snapshots, in any store.
     keeps_all = job.keeps_files or isinstance(job.stores, SalvagedStores)
     needed = NeededFiles(job.stores.sources, task, ranges, keeps_all=keeps_all)
@@ -359,6 +361,7 @@ def _run(
     finally:
         context.listener.finished()
     needed.update()
+    result.held_back_bytes = sum(source.held_back_bytes() for source in job.stores.sources)
     for number, failure in enumerate(result.failures):
         release = needed.release_of(failure.backup_range.view)
         if failure.kind == LowSpaceError.kind and release and not release.is_renewable:
@@ -452,7 +455,7 @@ def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailu
         if refused_start < end and start < refused_end:
             return RangeFailure(brange, why.kind, why.message)
     message = (
-        "the region changed while bkctl was waiting for its transaction locks; run the backup again"
+        "the region changed before bkctl could read it from a new snapshot; run the backup again"
     )
     return RangeFailure(brange, EPOCH_NOT_MATCH, message)
 
@@ -508,7 +511,9 @@ def _division(job: Job, view: int, context: RunContext) -> tuple[int, int]:
     if not job.stores.sources[view].is_live:
         return jobs, piece_size
     fineness = max(1, job.fineness)
-    return max(2, jobs) * fineness, max(1, piece_size // fineness)
+    return max(2, jobs) * fineness, min(
+        piece_size, max(_MIN_RENEWED_PIECE_SIZE, piece_size // fineness)
+    )
 
 
 def _balance_ranges(

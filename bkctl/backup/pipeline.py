@@ -485,8 +485,8 @@ def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult)
     result.done = count_completed(ranges, [*done, *map(span_of, result.done_ranges)])
     newest = (record.newest_ts for record in claimed.finished)
     result.newest_ts = max((result.newest_ts, *newest))
-    held_back = sum(source.held_back_bytes() for source in job.stores.sources)
-    return structs.replace(make_report(job, read, result, resumed), held_back_bytes=held_back)
+    report = make_report(job, read, result, resumed)
+    return structs.replace(report, held_back_bytes=result.held_back_bytes)
 
 
 def _publish(

@@ -119,6 +119,7 @@ class RunResult(Struct):
     - `repairs`: warnings about damage that was worked around during the run.
     - `has_losses`: whether worker processes died, which may have left unreferenced files.
     - `newest_ts`: the newest commit timestamp seen.
+    - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
     """
 
     done: int = 0
@@ -134,6 +135,7 @@ class RunResult(Struct):
     contents: list[Content] = field(default_factory=list)
     newest_ts: int = 0
     repairs: list[str] = field(default_factory=list)
+    held_back_bytes: int = 0
 
 
 class _PendingRange:

@@ -110,4 +110,5 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         before.contents + after.contents,
         max(before.newest_ts, after.newest_ts),
         before.repairs + after.repairs,
+        max(before.held_back_bytes, after.held_back_bytes),
     )

@@ -33,7 +33,7 @@ _UNVERSIONED = (
 )
 STALLED = (
     f"no key range could be finished on {_MOST_STALLS} snapshots in a row; free some space on the "
-    "volume, or raise --rate-limit, --read-limit or --jobs"
+    "volume, or let bkctl read faster (--read-limit, --rate-limit)"
 )
 
 

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
+from bkctl.backup.plan.renewal import STALLED, Renewals
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
-from bkctl.errors import KeyIsLockedError, UsageError
+from bkctl.errors import KeyIsLockedError, LowSpaceError, ShortageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point, holding_gc
@@ -30,7 +31,7 @@ from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.settled_tso import take_settled_tso
 
-_Item = TypeVar("_Item")
+_Item = TypeVar("_Item", bound=KeyHistory | tuple[bytes, bytes])
 _LOCK_PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 """The seconds to wait before each new snapshot of running stores that have a blocking lock."""
 
@@ -119,17 +120,23 @@ class StoreHistory:
         *,
         skips_unchanged: bool,
     ) -> Iterator[_Item]:
-        """Yield the results of `read` for each part of a key range, waiting for blocking locks."""
-        pauses = iter(_LOCK_PAUSES)
+        """Yield the results of `read` for each part of a key range, waiting for blocking locks.
+
+        If the snapshots release their files, new ones are read from the key after the last result.
+        """
+        pauses, stopped_at = iter(_LOCK_PAUSES), start
+        renewals = Renewals(self._notify, has_plain_keys=False)
         while True:
             snapshots = self._snapshots
             snapshots.readers += 1
+            item: _Item | None = None
             try:
                 keys = KeyRange(start, end)
                 for brange in snapshots.ranges(keys, skips_unchanged=skips_unchanged):
-                    start = brange.raw_start_key
+                    start, item = brange.raw_start_key, None
                     scan = snapshots.scan(brange, self._locks.bypassed if self._locks else set())
-                    yield from read(Records(self._watched(scan.reads()), scan.long_values.fetch))
+                    for item in read(Records(self._watched(scan.reads()), scan.long_values.fetch)):
+                        yield item
                     pauses = iter(_LOCK_PAUSES)
                 return
             except KeyIsLockedError:
@@ -139,10 +146,29 @@ class StoreHistory:
                     self._locks.clear(start, end)
                 time.sleep(pause)
                 self._snapshots = self._take_snapshots()
+            except LowSpaceError as e:
+                if item is not None:
+                    start = (item.key if isinstance(item, KeyHistory) else item[0]) + b"\0"
+                if end and start >= end:
+                    return
+                if not renewals.begin(str(e), has_progressed=start > stopped_at):
+                    raise ShortageError(f"{e}; {STALLED}") from None
+                stopped_at = start
+                if snapshots is self._snapshots:
+                    self._renew(e)
             finally:
                 snapshots.readers -= 1
                 if snapshots is not self._snapshots and not snapshots.readers:
                     snapshots.close()
+
+    def _renew(self, released: LowSpaceError) -> None:
+        """Replace the snapshots; raise ShortageError if the new ones may lack versions."""
+        self._snapshots = self._take_snapshots()
+        if self._pd is None and stored_safe_point(self._snapshots.stores) is None:
+            raise ShortageError(
+                f"{released}; bkctl cannot continue from a new snapshot, because nothing holds "
+                "back GC; use --pd to hold it"
+            )
 
     def _watched(self, writes: Iterator[Batch]) -> Iterator[Batch]:
         """Yield `writes`; raise UsageError if a wrong clock would hide some of their commits."""

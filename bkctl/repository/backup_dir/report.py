@@ -46,7 +46,7 @@ optional:
     lineages, contents the state from which the next backup detects changes in the stores
     parts              for per-store backups: each store's snapshot time, ranges and files
     pace               the throughput of the final run, excluding runs that it resumed
-    held_back_bytes    the peak size of the files that TiKV had deleted, but that the first
+    held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
     backupmeta_sha256  64 hex digits, set on finalizing; the only checksum of backupmeta
 """

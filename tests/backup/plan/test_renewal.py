@@ -15,6 +15,7 @@ from bkctl.backup.dispatch.local_executor import backup_workers
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.plan.renewal import Renewals, continue_after_release
+from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.report import Report
@@ -124,6 +125,27 @@ def test_without_a_gc_safe_point_it_stops_and_can_be_resumed(tmp_path: Path) -> 
     assert_exact(
         backup(store, tmp_path / "repo", end_ts=END_TS, name="b", resume=True, batch_size=1), store
     )
+
+
+@pytest.mark.usefixtures("tight")
+def test_changes_continue_after_the_last_key_that_was_listed(tmp_path: Path) -> None:
+    store, start_ts = tmp_path / "store", END_TS - 10
+    keys = [key_of(table, row) for table in range(TABLES) for row in range(0, ROWS, 10)]
+
+    def change(made: TikvStore) -> None:
+        for key in keys:
+            made.write_record(key, END_TS, b"P\x13v\x01x")
+
+    make_store(store, ROWS, gc_year=2000, add=change)
+    with (
+        running(store) as compact,
+        open_history(HistorySources(db=[str(store)]), start_ts, END_TS) as history,
+    ):
+        changed = history.changed(b"", b"")
+        found = [next(changed).key]
+        compact()
+        wait_until(lambda: not pinned(store))
+        assert found + [each.key for each in changed] == keys
 
 
 def test_a_destination_on_the_volume_is_not_filled(
