@@ -31,6 +31,8 @@ class Settings:
     titan: bool = False
     encrypted: bool = False
     raft_engine: bool = True
+    tikv: str = ""
+    """Lines of TiKV's configuration, which replace the usual ones with the same keys."""
 
 
 class Cluster:
@@ -219,7 +221,8 @@ class Cluster:
                 security.encryption.master-key.type = "file"
                 security.encryption.master-key.path = {json.dumps(str(self.home / "master.key"))}
             """
-        return config
+        lines = (line.strip() for line in (config + settings.tikv).splitlines())
+        return "\n".join({line.partition(" =")[0]: line for line in lines}.values())
 
     def _tidb_config(self) -> str:
         return f"""
