@@ -42,7 +42,7 @@ from bkctl.store.snapshot.probe_process import (
     StoreCrashError,
 )
 from bkctl.store.snapshot.snapshot import StoreSnapshot
-from bkctl.store.snapshot.space_guard import Needs, Release, SpaceGuard, sparing_volume
+from bkctl.store.snapshot.space_guard import Needs, Release, sparing_volume
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
@@ -198,13 +198,12 @@ class Source:
             _close_dictionaries(layout)
             raise
         snapshot = self._view
-        self._guard = SpaceGuard(snapshot)
+        self._guard = snapshot.guard
         self.damage = snapshot.damage
         self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
-            self._guard.start()
             if options.salvages:
                 self.lost = (
                     *heal(snapshot, rebuilds=options.rebuilds),
@@ -320,7 +319,6 @@ class Source:
         """Remove the snapshot and stop the subprocesses; safe to call twice."""
         self._replayer.close()
         self._inspector.close()
-        self._guard.close()
         self._view.close()
         _close_dictionaries(self._layout)
 

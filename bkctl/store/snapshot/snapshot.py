@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.log import read_blocks
-from bkctl.errors import CancelledError, SourceError
+from bkctl.errors import CancelledError, LowSpaceError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
@@ -51,6 +51,7 @@ from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.snapshot.capture import Capture
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.open_file import OpenFile
+from bkctl.store.snapshot.space_guard import SpaceGuard
 from bkctl.store.snapshot.wal_copies import WalCopies, WalReusedError
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
@@ -76,6 +77,7 @@ class StoreSnapshot:
     - `unknown_files`: the SST files in the store that its MANIFEST never mentions.
     - `is_live`: whether another process had the store open.
     - `held`, `held_blobs`: the SST and blob files that are held open.
+    - `guard`: releases them if they take too much space on a running store's volume.
     """
 
     manifest: Path
@@ -121,6 +123,7 @@ class StoreSnapshot:
         self.held_blobs = HeldFiles(layout.db_dir / FOLDER, salvages=salvages)
         self._blobs: tuple[BlobFileMeta, ...] = ()
         self._salvages, self._is_cancelled = salvages, is_cancelled
+        self.guard = SpaceGuard(self)
         self.damage = DamageLog()
         self.damage.repairs += layout.repairs
         self.unknown_files: tuple[Path, ...] = ()
@@ -164,6 +167,7 @@ class StoreSnapshot:
 
     def close(self) -> None:
         """Close the store's files and remove the snapshot directory; safe to call twice."""
+        self.guard.close()
         self.held.close()
         self.held_blobs.close()
         forget_cancellation(self.folder)
@@ -185,6 +189,7 @@ class StoreSnapshot:
         """
         if length >= _WAITS_FROM and self._is_cancelled():
             raise CancelledError(0)
+        self._stop_if_released()
         if not self.is_live:
             return self._reads.pread(descriptor, length, offset)
         data = read_sparing(descriptor, length, offset)
@@ -197,10 +202,6 @@ class StoreSnapshot:
         """Wait until the read limit covers all that was read from a running store's logs."""
         uncharged, self._uncharged = self._uncharged, 0
         self._reads.charge(uncharged)
-
-    def held_back_bytes(self) -> int:
-        """Return the size of the files that TiKV has deleted, but that the snapshot keeps open."""
-        return self.held.deleted_bytes() + self.held_blobs.deleted_bytes()
 
     @property
     def reads(self) -> StoreReads:
@@ -325,8 +326,9 @@ class StoreSnapshot:
             for _ in range(_ATTEMPTS):
                 capture.run(self._is_cancelled, is_live=self.is_live)
                 if not layout.recycles_wal:
+                    self.guard.start()
                     on_captured(self)
-                with contextlib.suppress(WalReusedError):
+                with contextlib.suppress(WalReusedError), self.guard.explaining():
                     self._fill(capture)
                     break
             else:
@@ -336,6 +338,7 @@ class StoreSnapshot:
                     "rocksdb.recycle-log-file-num to 0"
                 )
         if layout.recycles_wal:
+            self.guard.start()
             on_captured(self)
         if rescue is None or not rescue.is_complete:
             unknown = sorted(set(capture.listed_ssts) - self.state.known_numbers)
@@ -386,6 +389,11 @@ class StoreSnapshot:
                 self.held_blobs.link_into(self.db_dir / FOLDER)
             self._write_file(self.manifest.name, without_history(versions))
             self._name_manifest(self.db_dir, self.manifest.name)
+        self._stop_if_released()
+
+    def _stop_if_released(self) -> None:
+        if self.guard.release is not None:
+            raise LowSpaceError(self.guard.release.reason)
 
     def _write_file(self, name: str, pieces: Iterable[bytes]) -> None:
         """Write the plaintext `pieces` as a file that no other process reads yet."""

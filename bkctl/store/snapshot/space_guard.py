@@ -123,8 +123,6 @@ class SpaceGuard:
             return
         if not (snapshot.is_live or is_open(snapshot.source)):
             return
-        self._files = {file.name: file for file in snapshot.state.live_files}
-        self._blobs = {file.name: file for file in snapshot.blob_files}
         own, store = snapshot.db_dir.name, snapshot.source
         with temp_file_errors(snapshot.folder):
             mark_guarded(snapshot.folder, {own: store, f"{own}/{FOLDER}": store / FOLDER})
@@ -145,6 +143,9 @@ class SpaceGuard:
 
     def keep_only(self, needs: Needs) -> None:
         """Release the files outside `needs` from now on, as soon as TiKV deletes them."""
+        if self._needs is None:
+            self._files = {file.name: file for file in self._snapshot.state.live_files}
+            self._blobs = {file.name: file for file in self._snapshot.blob_files}
         self._needs = needs
         self.start()
 

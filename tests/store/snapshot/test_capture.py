@@ -7,6 +7,7 @@ import random
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 from rocksdict import Options, Rdict, SstFileWriter
 
 from bkctl.codec.log import TornTailError
@@ -128,6 +129,25 @@ def test_the_snapshots_manifest_has_no_history(tmp_path: Path) -> None:
         own = view.db_dir / view.manifest.name
         assert own.stat().st_size < view.manifest.stat().st_size / 5
         assert manifest.read_manifest(own.read_bytes(), own).live_files == view.state.live_files
+    store.close()
+
+
+def test_a_wal_file_that_is_reused_during_the_copy_starts_a_new_round(
+    tmp_path, monkeypatch
+) -> None:
+    store = BusyStore(tmp_path / "db")
+    store.put("write")
+    put, changes = wal_copies.WalCopies._put, [store.flush]
+
+    def late(self, log, batches) -> None:
+        while changes:
+            changes.pop()()
+            log.path.unlink(missing_ok=True)
+        put(self, log, batches)
+
+    monkeypatch.setattr(wal_copies.WalCopies, "_put", late)
+    with StoreSnapshot(structs.replace(locate(store.path), recycles_wal=True)) as view:
+        assert len(view.state.live_files) == 1
     store.close()
 
 

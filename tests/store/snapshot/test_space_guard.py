@@ -13,10 +13,12 @@ import pytest
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import LowSpaceError, TempSpaceError
 from bkctl.process.temp_space import require_temp_space
+from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.space_guard import Needs, sparing_volume
 from tests.support.running_store import key_of, make_store, pinned, running, wait_until
 
@@ -86,6 +88,21 @@ def test_a_rocksdb_scan_does_not_end_early_when_all_files_are_released(
         with pytest.raises(LowSpaceError, match="files that TiKV had deleted"):
             scan.take(100 * ROWS)
         assert source.held_back_bytes() > 0
+
+
+def test_files_are_released_while_the_snapshot_is_still_being_made(
+    store: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, compact = store
+    monkeypatch.setattr(Volume, "is_endangered", lambda _, free, deleted, written=0: deleted > 0)
+    monkeypatch.setattr(Volume, "limits_writing", lambda _, free: False)
+
+    def slowly(view: StoreSnapshot) -> None:
+        compact()
+        wait_until(lambda: view.guard.release and not pinned(path))
+
+    with pytest.raises(LowSpaceError, match="files that TiKV had deleted"):
+        StoreSnapshot(locate(path), on_captured=slowly)
 
 
 def test_a_reader_closes_the_files_of_a_snapshot_that_is_gone(store: Running) -> None:
