@@ -12,6 +12,7 @@ from functools import partial
 
 import psutil
 import pytest
+import yaml
 
 from bkctl.backup.dask import open_stores
 from bkctl.backup.dask.remote import RemoteAgent
@@ -52,10 +53,15 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     down_port = hosts.add(stores[2:])
     hosts.stop(1)
     window, storage = truth("dead3")["windows"][0], ["--storage", tmp_path / "backups"]
-    done = run(hosts, "backup", *storage, *window_options(window), "--json")
+    meta = yaml.safe_load((hosts.cluster_dir / "meta.yaml").read_text())
+    meta["topology"]["pd_servers"] = [{"host": "127.0.0.1", "client_port": down_port}]
+    (hosts.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
+    done = run(hosts, "backup", *storage, *window_options(window), "--json", "--warnings-only")
     assert done.code == 0, done.stderr
     assert figures(done.document) == figures(window)
     assert f"host 127.0.0.1:{down_port} is down" in done.stderr
+    assert "continuing without PD" in done.stderr
+    assert all(line.startswith("bkctl: warning: ") for line in done.stderr.splitlines())
     assert "TiKV 127.0.0.1:20162: " in done.stderr
     assert not any(str(stores[0].parent) in command for command in hosts.commands)
     assert [process.returncode for process in hosts.processes.values()] == [0]
