@@ -20,10 +20,12 @@ from bkctl.backup.worker.messages import BackupTask
 from bkctl.backup.worker.sst_pair_writer import BackupWriter
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CancelledError
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.scan.default_cf_values import LongValues
+from bkctl.process import heartbeat
 from bkctl.regions.plan import BackupRange
 from bkctl.tidb.tablecodec import TablePart
 
@@ -124,6 +126,10 @@ class RangeFiles:
         """End the current file and start one for the table or index `part` (None for non-table
         keys).
         """
+        # One batch can span thousands of small tables, whose files take minutes to save.
+        heartbeat.beat()
+        if heartbeat.is_cancelled():
+            raise CancelledError(0)
         previous_end = self._end_of_part(b"") or self._start
         first = previous_end if part is None else max(previous_end, part.prefix)
         self._save(first if self._part is None else previous_end)
