@@ -25,8 +25,10 @@ from bkctl.cluster.regions import QUORUM_ADVICE
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, RangesFailedError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import LockDecider
+from bkctl.mvcc.scan.lock_watch import LockQuery
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -50,7 +52,7 @@ class StoreSnapshots:
         self._end_ts = request.scope.end_ts
         self.readers = 0
         with contextlib.ExitStack() as stack:
-            executor = stack.enter_context(backup_workers(0))
+            executor = self._executor = stack.enter_context(backup_workers(0))
             reopen = partial(open_request, request, executor, notify=notify)
             opened = stack.enter_context(RenewableStores(reopen))
             ident = opened.stores.ident
@@ -118,6 +120,26 @@ class StoreSnapshots:
         scanner = EntryScanner(database, *bounds, 0, self._end_ts)
         scanner.check_locks(self._decider, Bypass(self._end_ts, bypassed, lambda: self._databases))
         return scanner
+
+    def wait_for_change(self, lock: BlockingLock, pauses: Iterator[float]) -> bool:
+        """Pause until new snapshots may be free of `lock`; return False if that will not happen.
+
+        When the pauses run out, any change of a store is worth a try.
+        """
+        query = LockQuery(frozenset({lock}), self._end_ts, decides=True)
+        has_changed = False
+        with contextlib.ExitStack() as stack:
+            watches = [
+                stack.enter_context(contextlib.closing(self._executor.watch_locks(source)))
+                for source in self.stores.sources
+            ]
+            for pause in pauses:
+                time.sleep(pause)
+                for news in [watch.look(query) for watch in watches]:
+                    if news.ended or not news.is_complete:
+                        return True
+                    has_changed |= news.has_changed
+        return has_changed
 
     def _home(self, raw_key: bytes) -> Database | None:
         number = self._routes.view_of(raw_key)

@@ -15,7 +15,7 @@ from bkctl.backup.model.scope import Scope
 from bkctl.backup.plan.renewal import STALLED, Renewals
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
-from bkctl.errors import KeyIsLockedError, LowSpaceError, ShortageError, UsageError
+from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point, holding_gc
@@ -23,6 +23,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.mvcc.format.lock import BlockedError, BlockingLock
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.directory.manifest import RECORD_NAME
@@ -33,7 +34,7 @@ from bkctl.tikv.settled_tso import take_settled_tso
 
 _Item = TypeVar("_Item", bound=KeyHistory | tuple[bytes, bytes])
 _LOCK_PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
-"""The seconds to wait before each new snapshot of running stores that have a blocking lock."""
+"""The seconds to wait before each look at running stores that have a blocking lock."""
 
 
 class StoreHistory:
@@ -139,13 +140,9 @@ class StoreHistory:
                         yield item
                     pauses = iter(_LOCK_PAUSES)
                 return
-            except KeyIsLockedError:
-                if not snapshots.is_live or (pause := next(pauses, None)) is None:
+            except BlockedError as e:
+                if not self._get_past(e.lock, snapshots, KeyRange(start, end), pauses):
                     raise
-                if self._locks is not None:
-                    self._locks.clear(start, end)
-                time.sleep(pause)
-                self._snapshots = self._take_snapshots()
             except LowSpaceError as e:
                 if item is not None:
                     start = (item.key if isinstance(item, KeyHistory) else item[0]) + b"\0"
@@ -169,6 +166,21 @@ class StoreHistory:
                 f"{released}; bkctl cannot continue from a new snapshot, because nothing holds "
                 "back GC; use --pd to hold it"
             )
+
+    def _get_past(
+        self, lock: BlockingLock, snapshots: StoreSnapshots, keys: KeyRange, pauses: Iterator[float]
+    ) -> bool:
+        """Prepare to read `keys` again despite a lock in `snapshots`; return False if it stays."""
+        if not snapshots.is_live:
+            return False
+        if self._locks is not None:
+            self._locks.clear(keys.start_key, keys.end_key)
+            if lock.start_ts in self._locks.bypassed:
+                return True  # The transaction commits later, so the same snapshots will do.
+        if not snapshots.wait_for_change(lock, pauses):
+            return False
+        self._snapshots = self._take_snapshots()
+        return True
 
     def _watched(self, writes: Iterator[Batch]) -> Iterator[Batch]:
         """Yield `writes`; raise UsageError if a wrong clock would hide some of their commits."""

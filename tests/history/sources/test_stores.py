@@ -64,6 +64,10 @@ def test_a_running_store_is_read_again_from_the_locked_range(
     monkeypatch.setattr(StoreSnapshots, "is_live", True)
     monkeypatch.setattr(stores, "_LOCK_PAUSES", (0,))
     with open_history(sources(tmp_path / "store"), 5, 100) as history:
+        with monkeypatch.context() as patch:
+            patch.delattr(StoreSnapshots, "__init__")  # An unchanged store is not opened again.
+            with pytest.raises(KeyIsLockedError):
+                list(history.changed(b"", b""))
         (tmp_path / "store").rename(tmp_path / "earlier")
         (tmp_path / "later").rename(tmp_path / "store")
         assert [each.key for each in history.changed(b"", b"")] == [b"a", b"c"]
