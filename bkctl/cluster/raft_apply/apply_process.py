@@ -327,14 +327,14 @@ class _OpenLog:
         self.ident = _ident(self.kv, request)
         self._doubts: LogDoubts | None = None
         self.unfilled: list[Span] | None = None
-        replicas = self._replicas()
+        replicas = self._surveyed = self._replicas()
         keep_from = applied = replicas.applied
         if before_gap is not None:
             keep_from = applied_indexes(before_gap)
         if request.salvages:
             salvaged = pinned.salvage(keep_from)
             self._log = salvaged.log
-            self._doubts = LogDoubts(salvaged, self._replicas().at_first())
+            self._doubts = LogDoubts(salvaged, replicas.at_first())
         else:
             assert pinned.files is not None
             self._log = pinned.files.read(keep_from, None if lenders else replicas.applied_terms)
@@ -358,7 +358,7 @@ class _OpenLog:
     def survey(self) -> Iterator[ApplyProgress]:
         """Yield each Region's current state and Raft indexes, without applying any log entries."""
         seen: set[int] = set()
-        for replica in self._replicas().at_first():
+        for replica in self._surveyed.at_first():
             seen.add(replica.region.id)
             yield self._position(replica) if replica.has_log else ApplyProgress(replica)
         for region_id in self._log.region_ids():

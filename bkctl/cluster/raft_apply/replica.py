@@ -67,7 +67,10 @@ class Replica(Struct):
     @property
     def peer(self) -> metapb_pb2.Peer | None:
         """The Region's peer on this store, or None if the Region lists none."""
-        return next((p for p in self.region.peers if p.store_id == self.store_id), None)
+        for peer in self.region.peers:
+            if peer.store_id == self.store_id:
+                return peer
+        return None
 
     @property
     def is_sole_voter(self) -> bool:

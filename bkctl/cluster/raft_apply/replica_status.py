@@ -31,6 +31,15 @@ class Completeness(str, Enum):
 
 
 _JOINT = (metapb_pb2.IncomingVoter, metapb_pb2.DemotingVoter)
+_STATES: dict[int, str] = {
+    number: name.lower() for name, number in raft_serverpb_pb2.PeerState.items()
+}
+_ROLES = {
+    metapb_pb2.Voter: "voter",
+    metapb_pb2.Learner: "learner",
+    metapb_pb2.IncomingVoter: "incoming voter",
+    metapb_pb2.DemotingVoter: "demoting voter",
+}
 
 
 class ReplicaStatus(Struct, frozen=True):
@@ -106,7 +115,7 @@ def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
     is_joint = any(peer.role in _JOINT for peer in region.peers)
     return ReplicaStatus(
         region_id=region.id,
-        state=_state(replica.state) if region.peers else "absent",
+        state=_STATES.get(replica.state, "unknown") if region.peers else "absent",
         role=_role(replica.peer),
         conf_ver=region.region_epoch.conf_ver,
         version=region.region_epoch.version,
@@ -156,26 +165,10 @@ def _completeness(progress: ApplyProgress) -> Completeness:
     return Completeness.COMPLETE if is_complete else Completeness.UNKNOWN
 
 
-def _state(state: int) -> str:
-    known = raft_serverpb_pb2.PeerState.values()
-    if state not in known:
-        return "unknown"
-    return raft_serverpb_pb2.PeerState.Name(state).lower()
-
-
 def _role(peer: metapb_pb2.Peer | None) -> str:
     if peer is None:
         return "none"
-    if peer.is_witness:
-        return "witness"
-    if peer.role not in metapb_pb2.PeerRole.values():
-        return "unknown"
-    return {
-        metapb_pb2.Voter: "voter",
-        metapb_pb2.Learner: "learner",
-        metapb_pb2.IncomingVoter: "incoming voter",
-        metapb_pb2.DemotingVoter: "demoting voter",
-    }[peer.role]
+    return "witness" if peer.is_witness else _ROLES.get(peer.role, "unknown")
 
 
 def raise_for_replay_errors(replica_statuses: Iterable[ReplicaStatus]) -> None:

@@ -1,7 +1,7 @@
 """Reduces the append queue to the few items that decide the result of replaying it.
 
 Nearly all items of a log are superseded, and replaying them one by one would take minutes. These
-rules remove them in bulk, and leave the result of `batch_replay` as it is, including its errors:
+rules remove them in bulk. They change neither the needed data nor the errors of `batch_replay`:
 
     a Raft state    is dropped if the Region has a later one
     entries         that are not needed, and that lie between two others without a gap or an

@@ -72,11 +72,13 @@ def outcome(items: Iterable[tuple[Item, int]], keep: Mapping[int, int], *, is_li
             replay.append([item], place)
         except BkctlError as e:
             errors.setdefault(item.region_id, (place, str(e)))
-    return errors, {
-        region_id: ([*table.runs(table.first, table.end)], [table.get(key) for key in KEYS])
-        for region_id, table in replay.finish().items()
-        if region_id not in errors
-    }
+    found = {}
+    for region_id, table in replay.finish().items():
+        # Of the entries that are not needed, only the last one must be kept.
+        first = max(table.first, min(keep.get(region_id, 0), table.end - 1))
+        if region_id not in errors:
+            found[region_id] = [*table.runs(first, table.end)], [table.get(key) for key in KEYS]
+    return errors, found
 
 
 def read(path: Path, *, in_bulk: bool) -> tuple[list[tuple[Item, int]], object]:
