@@ -82,7 +82,7 @@ def sysbench(cluster):
             rows = [(n, rng.randbytes(VALUE).hex()[:VALUE]) for n in range(first, first + 16)]
             sql.insert(f"{DATABASE}.files", rows)
     subprocess.run([*command, "prepare"], check=True, capture_output=True)
-    with subprocess.Popen([*command, "--threads=2", "--time=0", "run"]) as writer:
+    with subprocess.Popen([*command, "--threads=2", "--rate=12", "--time=0", "run"]) as writer:
         try:
             yield
             assert writer.poll() is None
