@@ -51,7 +51,8 @@ def slices(data: bytes, starts: Offsets, ends: Offsets) -> Iterator[bytes]:
 def at_every_offset(data: bytes, kind: str) -> NDArray[np.int64]:
     """Return an array whose element `i` is the integer of NumPy type `kind` at `data[i:]`."""
     count = len(data) - np.dtype(kind).itemsize + 1
-    return np.ndarray((count,), kind, data, strides=(1,))
+    numbers: NDArray[np.int64] = np.ndarray((count,), kind, data, strides=(1,))
+    return numbers
 
 
 def _leading_records(blocks: bytes, base: int, skipped: int) -> RecordChunk | None:

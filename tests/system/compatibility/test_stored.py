@@ -124,7 +124,7 @@ def test_keys_absent_from_the_region_map_are_a_gap_that_the_next_backup_fills(
     check_gap(stored, shutil.copytree(stored.folder / "gaps", tmp_path / "gaps"), "second")
 
 
-@pytest.mark.parametrize("stored", ["22f579b", "a50a00a", "3d9e572"], indirect=True)
+@pytest.mark.parametrize("stored", ["22f579b", "a50a00a", "3d9e572", "e39df27"], indirect=True)
 def test_keys_led_by_another_store_are_a_gap_that_the_next_backup_fills(
     stored: Stored, tmp_path: Path
 ) -> None:
