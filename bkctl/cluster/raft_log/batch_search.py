@@ -35,6 +35,7 @@ _WINDOW = 1024
 _ITEM_BEGIN = 64
 _MIN_ITEM = 3
 _MAX_VARINT = 10
+_SMALL_ITEMS = 64 << 10
 # The work charged for inspecting one candidate, in bytes.
 _CANDIDATE_COST = 64
 # A work limit against crafted files; real files stay far below it.
@@ -70,17 +71,24 @@ def find_batch(file: LogFile, start: int) -> int | None:
 def _without_stale(
     candidates: list[tuple[int, int, int]], chunk: bytes, signatures: tuple[int, int]
 ) -> Iterator[tuple[int, int, int]]:
-    """Skip the candidates whose items are in `chunk` and have a wrong checksum.
+    """Skip the candidates that `chunk` shows to be invalid; a recycled file is full of them.
 
-    A recycled file is full of them. This check is limited to as many bytes as real batches have.
+    Those are candidates with small items and a wrong checksum, and the tails of the headers of
+    stale batches, which look like headers of very large batches. A batch is stale if its checksum
+    has the signature of an older file. `signatures` are 0 and that of this file.
     """
-    work = len(chunk)
+    work, stale_header_end = len(chunk), 0
     for place, size, items_at in candidates:
         end = place + size - CHECKSUM_SIZE
-        if place + size <= len(chunk) and size - items_at <= work:
+        if place < stale_header_end:
+            continue
+        if place + size <= len(chunk) and size - items_at <= min(work, _SMALL_ITEMS):
             work -= size - items_at
             stored = int.from_bytes(chunk[end : place + size], "little")
-            if zlib.crc32(chunk[place + items_at : end]) ^ stored not in signatures:
+            signature = zlib.crc32(chunk[place + items_at : end]) ^ stored
+            if signature not in signatures:
+                if signature < signatures[1]:
+                    stale_header_end = place + HEADER.size
                 continue
         yield place, size, items_at
 

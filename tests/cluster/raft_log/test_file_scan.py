@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from bkctl.cluster.raft_log import batch_search as search
 from bkctl.cluster.raft_log import file_scan as walk
 from bkctl.cluster.raft_log.file_scan import Walk
-from bkctl.cluster.raft_log.log_file import LogFile, PlainFile, parse_name
+from bkctl.cluster.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
 from bkctl.errors import CorruptionError, SourceError
 from tests.cluster.raft_log.writer import Batch, FileWriter
 
@@ -99,6 +99,22 @@ def test_stale_data_in_a_recycled_file_is_ignored(tmp_path: Path) -> None:
         new = file_of(tmp_path, number=8, batches=batches)
         path = new.write(bytes(old.content[len(new.content) :]))
         assert regions(path) == list(range(1, batches + 1))
+
+
+def test_stale_batches_are_dismissed_without_a_read_for_each(tmp_path: Path) -> None:
+    reads: list[int] = []
+
+    def pread(descriptor: int, length: int, offset: int) -> bytes:
+        reads.append(offset)
+        return os.pread(descriptor, length, offset)
+
+    old = b"".join(Batch().put(300, b"R", b"%012d" % n).encode(2) for n in range(100))
+    # Two bytes after its start, each header looks like that of a batch of 2.6 MB.
+    path = FileWriter(tmp_path, 8).write(old + bytes(3 << 20))
+    file = LogFile(FileId(Queue.APPEND, 8), path, PlainFile(path, pread), path.stat().st_size)
+    assert search.find_batch(file, 1) is None
+    file.reader.close()
+    assert len(reads) < 10
 
 
 def test_offset_of_a_torn_tail_is_reported(tmp_path: Path) -> None:
