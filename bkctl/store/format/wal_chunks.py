@@ -22,8 +22,8 @@ from bkctl.store.format.record_chunks import (
 )
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE, MAX_SEQUENCE, located_batches
 
-CHUNK_SIZE = 1024 * BLOCK_SIZE
-"""Large enough that the few long batches of a chunk can share the steps of `wal_filter`."""
+CHUNK_SIZE = 512 * BLOCK_SIZE
+"""Large enough that long batches share the steps of `wal_filter`, but reused by the allocator."""
 
 
 class WalChunk(Struct, frozen=True):
