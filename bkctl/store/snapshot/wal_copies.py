@@ -90,11 +90,15 @@ class WalCopies:
             return self._without_wal(wal_dir, damage)
         unflushed = [log.size for log in logs if not self._flushed(log)]
         self._require_space(sum(unflushed), max(unflushed, default=0))
-        read = self._unflushed if sum(log.size for log in logs) >= _FILTERED_FROM else self._all
+        # A Raft log has one column family, and its reader needs the batches as they were written.
+        filters = len(self._state.families) > 1 and sum(log.size for log in logs) >= _FILTERED_FROM
         found: list[WalSummary] = []
         for log, file in zip(logs, files, strict=True):
             progress = WalProgress()
-            self._put(log, read(log, file, progress))
+            if filters:
+                self._put(log, self._unflushed(log, file, progress, salvages=damage is not None))
+            else:
+                self._put(log, map(self._marked, valid_prefix(file, log.number, progress)))
             found.append(progress.summary)
         self._check_fit()
         try:
@@ -170,17 +174,17 @@ class WalCopies:
         families = self._state.family_logs
         return {each.id: each.name for each in families if each.log_number > log.number}
 
-    def _all(self, log: OpenLog, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
-        return map(self._marked, valid_prefix(file, log.number, progress))
-
-    def _unflushed(self, log: OpenLog, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
+    def _unflushed(
+        self, log: OpenLog, file: OpenFile, progress: WalProgress, *, salvages: bool
+    ) -> Iterator[bytes]:
         # Imported late because they load NumPy.
         from bkctl.store.format.wal_chunks import read_chunks
         from bkctl.store.format.wal_filter import unflushed_batches
 
         flushed = self._flushed(log)
         # An incremental backup finds changes by the sequence numbers of this column family.
-        is_exact = FAMILY not in flushed.values()
+        # A rebuilt MANIFEST may place an ingested file right after a write that is replayed again.
+        is_exact = salvages or FAMILY not in flushed.values()
         try:
             for chunk in read_chunks(file, log.number):
                 if len(chunk.starts):

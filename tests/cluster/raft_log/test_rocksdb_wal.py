@@ -92,3 +92,12 @@ def test_only_needed_entries_that_a_running_store_compacted_are_kept(
         assert indexes(log, 3, first, 50) == [*range(first, 50)]
         assert log.last_index(700) == 40
         assert log.region_ids() == [3, 9, 700]
+
+
+def test_compacted_entries_are_kept_in_a_large_wal_that_also_appended_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
+) -> None:
+    monkeypatch.setattr(snapshot, "is_open", lambda path: True)
+    large: Writes = {entry_key(3, 50): entry(50, 5, bytes(1 << 20)), state_key(3): state(50)}
+    with pinned_log(tmp_path, layout, large, deletions(3, 10, 30)) as pinned:
+        assert indexes(pinned.read({3: 20}), 3, 20, 50) == [*range(20, 50)]

@@ -189,3 +189,17 @@ def test_a_snapshot_has_all_writes_and_no_copy_of_flushed_ones(seed, tmp_path, m
         assert source.last_sequence == db.latest_sequence_number()
     handles.clear()
     db.close()
+
+
+def test_salvaging_keeps_all_sequence_numbers(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(wal_copies, "_FILTERED_FROM", 0)
+    db = open_store(tmp_path / "db")
+    write = db.get_column_family("write")
+    db[b"k"], write[b"k"] = b"first", b"second"
+    write.flush(True)
+    with StoreSnapshot(locate(tmp_path / "db"), salvages=True) as view:
+        copy = Content(min(view.db_dir.glob("*.log")).read_bytes())
+    writes = writes_of(batch for batch, _ in located_batches(copy, 0))
+    assert [number for number, family, _ in writes if family == 0] == [1]
+    del write
+    db.close()
