@@ -8,7 +8,6 @@ import contextlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,7 +39,12 @@ from bkctl.backup.plan.damaged_store import (
     undecided_keys,
 )
 from bkctl.backup.plan.open_stores import RenewableStores, can_repair
-from bkctl.backup.plan.renewal import Renewals, continue_after_release, require_gc_held
+from bkctl.backup.plan.renewal import (
+    Renewals,
+    continue_after_release,
+    released_before,
+    require_gc_held,
+)
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.retries import (
     retry_corrupt_ranges,
@@ -49,13 +53,13 @@ from bkctl.backup.plan.retries import (
     retry_on_other_replicas,
     retry_without_corrupt_stores,
 )
-from bkctl.backup.plan.some_stores import open_for_retry, stores_of
+from bkctl.backup.plan.some_stores import open_for_retry, renumbered, stores_of
 from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.cluster.stores import Stores
-from bkctl.errors import LowSpaceError, UsageError
+from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import cores
@@ -153,6 +157,9 @@ def _run_first(
         NeededFiles(job.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
         return _RangeRetry(job, task, context, read.doubtful)(planned), task
+    except LowSpaceError as e:
+        NeededFiles(job.stores.sources, task, ()).update()
+        return released_before(ranges, e), task
     return _run(job, task, ranges, context, _make_size_estimator(read)), task
 
 
@@ -181,7 +188,10 @@ def _omit_undecided_keys(
     if not (locked and job.request.resolve_locks) or result.cancelled:
         return result, task
     known = KeySet.of(each.keys for each in read.lost)
-    found = undecided_keys(locked, task, context.is_cancelled)
+    try:
+        found = undecided_keys(locked, task, context.is_cancelled)
+    except LowSpaceError as e:  # The backup has its name, so it cannot start over.
+        raise ShortageError(f"{e}; continue with --resume") from None
     lost = [each for each in found if not known.has(each.keys)]
     hidden = known | KeySet.of(each.keys for each in lost)
     spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
@@ -392,7 +402,10 @@ class _RangeRetry(Struct, frozen=True):
         self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
     ) -> RunResult:
         """Back up `ranges`. `stores` are the indexes of the stores that may be enough for them."""
-        return despite_lost_readers(partial(self._attempt, ranges, stores), self.context.notify)
+        try:
+            return despite_lost_readers(partial(self._attempt, ranges, stores), self.context.notify)
+        except LowSpaceError as e:  # while the new snapshots were being opened
+            return released_before(ranges, e)
 
     def _attempt(self, ranges: list[BackupRange], stores: frozenset[int]) -> RunResult:
         job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
@@ -439,21 +452,22 @@ class _RangeRetry(Struct, frozen=True):
             result = again(parts, size_of=_make_size_estimator(read) if job.fineness else None)
             result = retry_on_other_replicas(result, read.current, again)
             result.repairs += read.repairs
-        result.failures += [_failure(brange, read.refused) for brange, own in split if not own]
+            result.failures = renumbered(result.failures, opened.stores, self.job.stores)
+        refused = sorted(read.refused, key=lambda why: span_of(why.backup_range))
+        result.failures += [_failure(brange, refused) for brange, own in split if not own]
         return result
 
 
-def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailure:
+def _failure(brange: BackupRange, refused: Sequence[RangeFailure]) -> RangeFailure:
     """Return the error for a key range that cannot be retried from a new store snapshot.
 
-    If the new backup plan rejected overlapping keys (`refused`), that reason is used. Otherwise the
-    error says that the Region has changed.
+    If the new backup plan rejected overlapping keys (`refused`, in key order), that reason is used.
+    Otherwise the error says that the Region has changed.
     """
     start, end = span_of(brange)
-    for why in refused:
-        refused_start, refused_end = span_of(why.backup_range)
-        if refused_start < end and start < refused_end:
-            return RangeFailure(brange, why.kind, why.message)
+    number = bisect_right(refused, start, key=lambda why: span_of(why.backup_range)[1])
+    if number < len(refused) and span_of(refused[number].backup_range)[0] < end:
+        return RangeFailure(brange, refused[number].kind, refused[number].message)
     message = (
         "the region changed before bkctl could read it from a new snapshot; run the backup again"
     )
@@ -468,7 +482,8 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
     end = brange.data_end_key
     first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
     parts, next_key = [], brange.start_key
-    for planned in islice(ranges, max(0, first), None):
+    for number in range(max(0, first), len(ranges)):
+        planned = ranges[number]
         if planned.data_start_key >= end or max(planned.start_key, brange.start_key) != next_key:
             break
         piece_end = brange.end_key if end <= planned.data_end_key else planned.end_key

@@ -73,7 +73,7 @@ from bkctl.backup.plan.damaged_store import (
 )
 from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
-from bkctl.backup.plan.renewal import have_released, require_gc_held
+from bkctl.backup.plan.renewal import despite_releases, have_released, require_gc_held
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import fallback_safe_point
@@ -132,8 +132,11 @@ def take_backup(
         with backup_workers(request.jobs) as own:
             return take_backup(request, listener, is_cancelled, own, notify)
     attempt = partial(_take_backup, request, listener, is_cancelled, executor, notify)
-    # Once the name is reserved, `run_plan` handles the loss of a reader itself.
-    return despite_lost_readers(attempt, notify)
+    # Once the name is reserved, `run_plan` handles a release and the loss of a reader itself.
+    return despite_releases(
+        lambda is_renewed: despite_lost_readers(partial(attempt, is_renewed=is_renewed), notify),
+        notify,
+    )
 
 
 def _take_backup(
@@ -142,6 +145,8 @@ def _take_backup(
     is_cancelled: Callable[[], bool],
     executor: Executor,
     notify: Callable[[str], None],
+    *,
+    is_renewed: bool,
 ) -> Report:
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
@@ -153,7 +158,7 @@ def _take_backup(
         _open_repository(request, opened.stores, context) as (storage, lock),
     ):
         # The wait for the repository lock can be long.
-        is_renewed = have_released(opened.stores) and opened.renew()
+        is_renewed |= have_released(opened.stores) and opened.renew()
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         requested_scope = _with_named_keys(request, opened, store_id, context)
         scope = requested_scope.checked_of(ident.api_version, opened.stores.path)
@@ -161,7 +166,7 @@ def _take_backup(
         # Inspect the final store snapshot, so that the findings apply to the data that is read.
         job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
         if is_renewed:
-            require_gc_held(job, job.stores)
+            require_gc_held(job, job.stores, is_claimed=False)
         if request.tables is not None:
             job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
         found, lost = find_corruption_losses(job, found)

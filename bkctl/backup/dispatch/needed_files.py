@@ -84,8 +84,12 @@ class UnfinishedRanges:
         self._ended.append(brange)
 
     def release_of(self, view: int) -> Release | None:
-        """Return why a store's snapshot had released all files at the last update, if it had."""
-        return self._releases.get(view)
+        """Return why a store's ranges could not be read any more at the last update, if so.
+
+        If the run's own files fill one store's volume, that ends the ranges of every store.
+        """
+        final = (each for each in self._releases.values() if not each.is_renewable)
+        return next(final, self._releases.get(view))
 
     def poll(self) -> None:
         """Call `update` if it is due."""

@@ -5,11 +5,12 @@ A later snapshot has the same data at the end timestamp, provided that GC has no
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
+from bkctl.backup.dispatch.coalesce_ranges import members_of
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.lock_retry import joined
 from bkctl.backup.dispatch.range_failure import RangeFailure
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from bkctl.backup.model.context import Job
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
+
+_T = TypeVar("_T")
 
 _MOST_STALLS = 4
 _PIECES_PER_STALL = 4
@@ -82,13 +85,36 @@ def continue_after_release(
         ranges = sorted((each.backup_range for each in released), key=span_of)
         try:
             retried = again(ranges, renewals.fineness)
-        except LowSpaceError as e:  # while the new snapshot was being opened
-            retried = RunResult(failures=[replace(each, message=str(e)) for each in released])
         except UnprotectedError as e:
             result.failures = others + _given_up(released, f"{reason}; {e}")
             break
         result, has_progressed = joined(result, retried, others), bool(retried.done)
     return result
+
+
+def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunResult:
+    """Return the result for `ranges` if their snapshots were released before the scan began."""
+    members = (member for brange in ranges for member in members_of(brange))
+    return RunResult(failures=[RangeFailure(each, error.kind, str(error)) for each in members])
+
+
+def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
+    """Return the result of `attempt`, which opens the stores, and repeat it after a release.
+
+    `attempt` is told whether it is a repetition, and must then call `require_gc_held`. It may raise
+    LowSpaceError only before it has stored anything.
+    """
+    renewals, reason = Renewals(notify, has_plain_keys=False), ""
+    while True:
+        try:
+            return attempt(bool(reason))
+        except LowSpaceError as e:
+            reason = str(e)
+            if not renewals.begin(reason, has_progressed=False):
+                raise LowSpaceError(f"{reason}; {STALLED}") from None
+        except UnprotectedError as e:
+            cause = reason or "a store's volume is low on space"
+            raise LowSpaceError(f"{cause}; {e}") from None
 
 
 def have_released(stores: Stores) -> bool:
@@ -104,10 +130,11 @@ class UnprotectedError(UsageError):
     """New store snapshots may lack versions that the first ones had."""
 
 
-def require_gc_held(job: Job, stores: Stores) -> None:
+def require_gc_held(job: Job, stores: Stores, *, is_claimed: bool = True) -> None:
     """Raise UnprotectedError unless the new snapshots `stores` surely have the needed versions.
 
     A safe point that was given or fetched at the start says nothing about a later snapshot.
+    `is_claimed` means that there is an unfinished backup or export to resume.
     """
     request, scope = job.request, job.scope
     is_held = request.gc_hold is not None and request.gc_hold.is_set
@@ -115,7 +142,8 @@ def require_gc_held(job: Job, stores: Stores) -> None:
         return
     point = None if scope.is_raw else stored_safe_point(stores)
     if point is None:
-        again = "run the command again" if job.is_part else "continue with --resume"
+        resumes = is_claimed and not job.is_part
+        again = "continue with --resume" if resumes else "run the command again"
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "
             f"to hold it, or {again} before GC passes the end timestamp"

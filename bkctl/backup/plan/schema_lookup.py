@@ -37,6 +37,7 @@ from bkctl.errors import (
     CancelledError,
     CorruptionError,
     KeyIsLockedError,
+    LowSpaceError,
     SourceError,
     UsageError,
 )
@@ -99,6 +100,8 @@ def open_store_schemas(
         if result.cancelled:
             raise CancelledError(0)
         for failure in result.failures:
+            if failure.kind == LowSpaceError.kind:
+                raise LowSpaceError(failure.message)
             message = f"TiDB's schemas cannot be read: {failure.message}"
             raise KeyIsLockedError(message) if failure.kind == LOCKED else BkctlError(message)
         with open_storage(copy.storage) as storage:

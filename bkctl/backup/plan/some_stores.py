@@ -8,6 +8,8 @@ from contextlib import ExitStack
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.backup.plan.build_plan import may_have_schemas_in
 from bkctl.backup.plan.open_stores import open_request
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
@@ -18,6 +20,7 @@ from bkctl.errors import CorruptionError, SourceError, WorkerDiedError
 
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.executor import Executor
+    from bkctl.backup.dispatch.range_failure import RangeFailure
     from bkctl.backup.model.request import BackupRequest
     from bkctl.cluster.regions import ClusterRegions
     from bkctl.cluster.stores import Stores
@@ -31,6 +34,18 @@ def stores_of(first: Stores, brange: BackupRange) -> set[int]:
     if chosen is None or not (regions := list(_regions_in(chosen, brange))):
         return set(range(len(first.sources)))
     return {chosen.numbers.get(region.id, 0) for region in regions}
+
+
+def renumbered(
+    failures: Sequence[RangeFailure], retried: Stores, first: Stores
+) -> list[RangeFailure]:
+    """Return the failures of a retry, with the indexes that their stores have in `first`."""
+    known = {source.ident: number for number, source in enumerate(first.sources)}
+    views = [known.get(source.ident, 0) for source in retried.sources]
+    return [
+        replace(each, backup_range=replace(each.backup_range, view=views[each.backup_range.view]))
+        for each in failures
+    ]
 
 
 def open_for_retry(

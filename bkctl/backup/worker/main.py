@@ -40,6 +40,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics
 from bkctl.storage.url import open_storage, writer_bucket
+from bkctl.store.datadir.released_files import raise_if_stopped
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 
@@ -371,6 +372,9 @@ class JobRun:
             nonlocal reported_at
             if self._cancelled():
                 raise CancelledError(0)
+            # Files that are open stay readable, so a release alone does not end the writing.
+            for view in self.task.views:
+                raise_if_stopped(view.db_dir.parent)
             now = time.monotonic()
             if now - reported_at >= _REPORT_SECONDS:
                 reported_at = now

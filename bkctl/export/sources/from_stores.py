@@ -25,6 +25,7 @@ from bkctl.backup.plan.damaged_store import digest_of_keys, find_corruption_loss
 from bkctl.backup.plan.early_hold import holding_gc
 from bkctl.backup.plan.gc_passed import accept_gc_passed
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.renewal import despite_releases, require_gc_held
 from bkctl.backup.plan.replan import build_plan_input, plan_and_check
 from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
@@ -69,8 +70,12 @@ class StoreContents:
         name: str,
         storage: Storage,
         is_cancelled: Callable[[], bool],
+        *,
+        is_renewed: bool = False,
     ) -> None:
         """Select the tables and key ranges to export from the stores.
+
+        `is_renewed` means that earlier snapshots have released their files.
 
         Raise RangesFailedError if the stores are missing key ranges and gaps are not allowed.
         """
@@ -113,6 +118,8 @@ class StoreContents:
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
         job = replace(job, may_omit=request.source.salvages)
+        if is_renewed:
+            require_gc_held(job, stores, is_claimed=False)
         found, lost = find_corruption_losses(job, found)
         read = plan_reads(job, found, executor.find_changes, lost)
         self._planned_losses = self.lost = (
@@ -238,16 +245,27 @@ def store_contents(
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
 
-    def plan() -> tuple[StoreContents, contextlib.ExitStack]:
+    def plan(is_renewed: bool) -> tuple[StoreContents, contextlib.ExitStack]:
         with contextlib.ExitStack() as stack:
             reopen = partial(open_request, request, executor, is_cancelled, notify)
             opened = stack.enter_context(RenewableStores(reopen))
-            contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
+            contents = StoreContents(
+                request,
+                export,
+                opened,
+                executor,
+                name,
+                storage,
+                is_cancelled,
+                is_renewed=is_renewed,
+            )
             stack.callback(contents.close)
             return contents, stack.pop_all()
 
     with holding_gc(request):
-        contents, held = despite_lost_readers(plan, notify)
+        contents, held = despite_releases(
+            lambda is_renewed: despite_lost_readers(partial(plan, is_renewed), notify), notify
+        )
         with held:
             yield contents
 

@@ -3,6 +3,7 @@
     bkctl-view-…/
       GUARDED    the store's directories; present if the snapshot may release files
       RELEASED   present once it has released one; holds the reason if it has released all
+      STOPPED    present if it did so because bkctl's own files fill the volume
 
 A deleted file occupies the disk until every process has closed it, including RocksDB's table
 cache in an idle worker. A descriptor is therefore revoked from outside: it is replaced with an
@@ -24,10 +25,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import FrameType
 
-from bkctl.errors import LowSpaceError
+from bkctl.errors import LowSpaceError, ShortageError, TempSpaceError
 from bkctl.store.datadir.read_policy import SNAPSHOT_PREFIX
 
-_GUARDED, _RELEASED = "GUARDED", "RELEASED"
+_GUARDED, _RELEASED, _STOPPED = "GUARDED", "RELEASED", "STOPPED"
 _DESCRIPTORS = "/proc/self/fd"
 _DELETED = " (deleted)"
 _POLL_SECONDS = 0.2
@@ -73,16 +74,29 @@ def mark_released(folder: Path, reason: str = "") -> None:
         out.write(os.fsencode(reason))
 
 
+def mark_stopped(folder: Path) -> None:
+    """Tell the readers of the snapshot in `folder` to stop writing, after `mark_released`."""
+    with contextlib.suppress(OSError):
+        (folder / _STOPPED).touch()
+
+
+def raise_if_stopped(folder: Path) -> None:
+    """Raise TempSpaceError if the readers of the snapshot in `folder` must not write any more."""
+    if os.access(folder / _STOPPED, os.F_OK):
+        raise released_error(folder)
+
+
 def has_released(folder: Path) -> bool:
     """Return whether the snapshot in `folder` has released any file."""
     return (folder / _RELEASED).exists()
 
 
-def released_error(folder: Path) -> LowSpaceError:
+def released_error(folder: Path) -> ShortageError:
     """Return the error for reading a file that the snapshot in `folder` has released."""
     with contextlib.suppress(OSError):
         if reason := (folder / _RELEASED).read_bytes():
-            return LowSpaceError(os.fsdecode(reason))
+            kind = TempSpaceError if (folder / _STOPPED).exists() else LowSpaceError
+            return kind(os.fsdecode(reason))
     return LowSpaceError(
         "the store snapshot has released a file that TiKV had deleted, to free its disk space"
     )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import threading
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -22,8 +24,15 @@ class HeldFiles:
         """
         self._folder, self._salvages = folder, salvages
         self._descriptors: dict[str, int] = {}
+        # The space guard's thread must not revoke a number that was closed and then reused.
+        self._closing = threading.Lock()
         self.lost: dict[str, str] = {}
         """The reason for each file that could not be opened, by file name."""
+
+    @property
+    def count(self) -> int:
+        """The number of files, including the released ones."""
+        return len(self._descriptors)
 
     def add(self, wanted: Mapping[str, tuple[int, str]]) -> None:
         """Open the `wanted` files.
@@ -57,7 +66,8 @@ class HeldFiles:
         return os.pread(self._descriptors[name], length, offset)
 
     def _close(self, name: str) -> None:
-        descriptor = self._descriptors.pop(name)
+        with self._closing:
+            descriptor = self._descriptors.pop(name)
         held_descriptors.discard(descriptor)
         os.close(descriptor)
 
@@ -66,16 +76,22 @@ class HeldFiles:
 
         The descriptors stay in use until `close`, so that no link can lead to another file.
         """
-        revoke(self._descriptors[name] for name in names)
+        with self._closing:
+            revoke(self._descriptors[name] for name in names if name in self._descriptors)
 
     def release_all(self) -> None:
         """Give up all files, like `release`."""
-        self.release(self._descriptors)
+        self.release(list(self._descriptors))
 
     def deleted(self) -> dict[str, os.stat_result]:
         """Return the status of each open file that has been deleted from the store, by name."""
-        found = ((name, os.fstat(descriptor)) for name, descriptor in self._descriptors.items())
-        return {name: status for name, status in found if status.st_nlink == 0}
+        found = {}
+        for name in list(self._descriptors):
+            # Another thread can give up a file meanwhile.
+            with contextlib.suppress(KeyError):
+                if (status := os.fstat(self._descriptors[name])).st_nlink == 0:
+                    found[name] = status
+        return found
 
     def deleted_bytes(self) -> int:
         """Return the size of the open files that have been deleted from the store."""

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.log import read_blocks
-from bkctl.errors import CancelledError, LowSpaceError, SourceError
+from bkctl.errors import CancelledError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
@@ -393,7 +393,7 @@ class StoreSnapshot:
 
     def _stop_if_released(self) -> None:
         if self.guard.release is not None:
-            raise LowSpaceError(self.guard.release.reason)
+            raise self.guard.release.error()
 
     def _write_file(self, name: str, pieces: Iterable[bytes]) -> None:
         """Write the plaintext `pieces` as a file that no other process reads yet."""

@@ -3,7 +3,8 @@
 A file that the snapshot holds costs nothing until TiKV deletes it. A thread looks for such files,
 and releases those that are no longer needed. If the others, or the files that bkctl writes on the
 volume, take too much of its free space (`bkctl.store.datadir.volume`), it releases every file.
-Reads then raise LowSpaceError, and the command continues from a new snapshot or stops.
+Reads then raise LowSpaceError, and the command continues from a new snapshot or stops. If that
+would not help, they raise TempSpaceError.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import BkctlError, CancelledError, LowSpaceError
+from bkctl.errors import BkctlError, CancelledError, LowSpaceError, ShortageError, TempSpaceError
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.temp_space import OWNER, mebibytes, objecting
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.open_and_link import is_open
-from bkctl.store.datadir.released_files import mark_guarded, mark_released
+from bkctl.store.datadir.released_files import mark_guarded, mark_released, mark_stopped
 from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.titan.manifest import FOLDER
@@ -74,6 +75,10 @@ class Release(Struct, frozen=True):
 
     reason: str
     is_renewable: bool
+
+    def error(self) -> ShortageError:
+        """Return the error for work that needs the snapshot."""
+        return (LowSpaceError if self.is_renewable else TempSpaceError)(self.reason)
 
 
 @contextlib.contextmanager
@@ -156,13 +161,13 @@ class SpaceGuard:
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """Replace an error in the block with LowSpaceError if the files were released meanwhile."""
+        """Replace an error in the block with that of `release`, if it was set meanwhile."""
         try:
             yield
         except (BkctlError, OSError) as e:
             if self.release is None or isinstance(e, CancelledError):
                 raise
-            raise LowSpaceError(self.release.reason) from None
+            raise self.release.error() from None
 
     def _run(self, volumes: dict[int, Volume]) -> None:
         scan_at, scan_below = 0.0, dict.fromkeys(volumes, 0.0)
@@ -173,7 +178,9 @@ class SpaceGuard:
                 if time.monotonic() < scan_at and all(free[n] >= scan_below[n] for n in free):
                     continue
                 self._scan(volumes)
-                pause = (len(self._files) + len(self._blobs)) * _PAUSE_PER_FILE
+                pause = (
+                    self._snapshot.held.count + self._snapshot.held_blobs.count
+                ) * _PAUSE_PER_FILE
                 scan_at = time.monotonic() + max(_SCAN_SECONDS, pause)
                 for device, volume in volumes.items():
                     room = max(free[device] - volume.reserve, free[device] / 4)
@@ -239,6 +246,8 @@ class SpaceGuard:
         # Readers that fail ask for the reason, so it must be known first.
         self.release = release
         mark_released(self._snapshot.folder, release.reason)
+        if not release.is_renewable:
+            mark_stopped(self._snapshot.folder)
         try:
             self._snapshot.held.release_all()
             self._snapshot.held_blobs.release_all()

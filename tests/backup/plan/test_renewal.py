@@ -6,20 +6,27 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from bkctl.backup import phases, pipeline
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.dispatch.needed_files import UnfinishedRanges
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.plan import schema_lookup
 from bkctl.backup.plan.renewal import Renewals, continue_after_release
 from bkctl.commands.history.sources import HistorySources, open_history
+from bkctl.errors import LowSpaceError, TempSpaceError
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.report import Report
+from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
+from bkctl.store.snapshot.space_guard import Release, SpaceGuard
 from examples.tikv_store import TikvStore
 from tests.support.running_store import (
     END_TS,
@@ -50,15 +57,22 @@ def new_store(tmp_path: Path, gc_year: int | None = None) -> Path:
 
 
 def disturbed(
-    store: Path, after: int, disturb: Callable[[list[int]], None], **options: Any
+    store: Path,
+    after: int,
+    disturb: Callable[[list[int]], None],
+    event: str = "range_started",
+    **options: Any,
 ) -> tuple[Report, list[str]]:
-    """Back up a store, and call `disturb` with the workers' IDs once `after` ranges are done."""
+    """Back up a store, and call `disturb` with the workers' IDs at `event` number `after`.
+
+    Files are saved in the background, so all ranges can have been read before the first is done.
+    """
     done: Iterator[int] = iter(range(1, 1000))
     notes: list[str] = []
     with backup_workers(1) as executor:
 
         def on_event(name: str) -> None:
-            if name == "range_done" and next(done) == after:
+            if name == event and next(done) == after:
                 disturb(executor.pool.process_ids)
 
         options = {"end_ts": END_TS, "name": "b", "jobs": 1, "batch_size": 1} | options
@@ -103,7 +117,7 @@ def test_files_of_finished_ranges_are_released_but_primary_keys_stay(tmp_path: P
             compact()
             wait_until(lambda: len(pinned(store, workers)) < count * 0.8)
 
-        report, notes = disturbed(store, 10, disturb, resolve_locks=True)
+        report, notes = disturbed(store, 10, disturb, "range_done", resolve_locks=True)
     assert (report.status, report.total_kvs, notes) == ("ok", TABLES * ROWS, [])
     assert [each.key for each in report.decided_locks] == [secondary]
 
@@ -168,6 +182,95 @@ def test_a_destination_on_the_volume_is_not_filled(
     # The same volume does not matter once TiKV has stopped.
     shutil.rmtree(tmp_path / "repo")
     assert_exact(backup(store, tmp_path / "repo", end_ts=END_TS, name="b"), store)
+
+
+def release_in(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, times: int = 1) -> None:
+    """Make the first calls of a function fail as if its snapshot had been released."""
+    real, left = getattr(owner, name), iter(range(times))
+
+    def failing(*args: Any, **options: Any) -> Any:
+        if next(left, None) is not None:
+            raise LowSpaceError("released")
+        return real(*args, **options)
+
+    monkeypatch.setattr(owner, name, failing)
+
+
+def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = new_store(tmp_path, gc_year=2000)
+    release_in(monkeypatch, pipeline, "open_request")
+    release_in(monkeypatch, pipeline, "plan_reads")
+    release_in(monkeypatch, phases, "_prepare_lock_resolution")
+    release_in(monkeypatch, phases, "open_for_retry")
+    report, notes = disturbed(store, 0, lambda _: None)
+    assert notes == ["released; taking a new snapshot"] * 4
+    assert_exact(report, store)
+
+
+@pytest.mark.parametrize(
+    ("times", "message"),
+    [(1, "nothing holds back GC.*run the command again"), (4, "4 snapshots in a row")],
+)
+def test_opening_is_not_repeated_without_gc_held_or_without_end(
+    times: int, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release_in(monkeypatch, pipeline, "open_request", times)
+    with pytest.raises(LowSpaceError, match=f"^released; .*{message}"):
+        disturbed(new_store(tmp_path), 0, lambda _: None, gc_safe_point=1)
+    assert not (tmp_path / "repo/b").exists()
+
+
+def test_a_release_while_table_names_are_looked_up_brings_a_new_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    brange = BackupRange(Region(2, b"", b"", RegionEpoch(1, 1)), b"", b"", is_raw=False)
+    results = [RunResult(), RunResult(failures=[RangeFailure(brange, "low_space", "released")])]
+    monkeypatch.setattr(schema_lookup._SchemaCopy, "read", lambda *_: results.pop())
+    store = new_store(tmp_path, gc_year=2000)
+    report, notes = disturbed(store, 0, lambda _: None, read_window=lambda _: (b"", b""))
+    assert (report.status, notes) == ("ok", ["released; taking a new snapshot"])
+
+
+def test_opening_is_not_repeated_if_temporary_files_fill_the_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    full = Release("full", is_renewable=False)
+    monkeypatch.setattr(SpaceGuard, "start", lambda guard: setattr(guard, "release", full))
+    with pytest.raises(TempSpaceError, match=r"^full$"):
+        disturbed(new_store(tmp_path, gc_year=2000), 0, lambda _: None)
+
+
+def test_workers_stop_writing_although_their_files_are_readable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = new_store(tmp_path, gc_year=2000)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    def stop(workers: list[int]) -> None:
+        (folder,) = tmp_path.glob("bkctl-view-*")
+        mark_released(folder, "full")
+        mark_stopped(folder)
+
+    report, notes = disturbed(store, 1, stop)
+    assert ({(each.kind, each.message) for each in report.errors}, notes) == (
+        {("storage", "full")},
+        [],
+    )
+    assert report.total_kvs <= 3 * ROWS + 1
+
+
+@pytest.mark.parametrize("is_renewable", [False, True])
+def test_a_full_destination_ends_the_ranges_of_the_other_stores_too(is_renewable: bool) -> None:
+    def source(answer: Release | None) -> Any:
+        return SimpleNamespace(is_live=True, keep_only=lambda needs: answer)
+
+    release = Release("full", is_renewable)
+    ranges = UnfinishedRanges([source(release), source(None)], ())
+    ranges.update()
+    assert ranges.release_of(0) == release
+    assert ranges.release_of(1) == (None if is_renewable else release)
 
 
 def test_ranges_shrink_and_the_run_ends_if_new_snapshots_bring_no_progress() -> None:

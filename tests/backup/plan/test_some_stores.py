@@ -6,6 +6,7 @@ import contextlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,9 +15,13 @@ from rocksdict import Options, Rdict
 
 from bkctl.backup.dask.remote import RemoteSource
 from bkctl.backup.dispatch import lock_retry
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.plan.some_stores import renumbered
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.regions.plan import BackupRange
+from bkctl.regions.region import Region, RegionEpoch
 from tests.backup.plan.test_assignment import END_TS, ROWS, make_stores
 from tests.backup.topology.test_executor import run
 from tests.cluster.stores import FAMILIES
@@ -112,6 +117,16 @@ def test_only_a_troubled_store_and_that_of_a_locked_range_are_opened_again(
     assert dict(pairs_of(stores.folder / "r", "b")) == ROWS | {b"new": b"x"}
     report = json.loads((stores.folder / "r/b/report.json").read_bytes())
     assert not report.get("minority")
+
+
+def test_a_failure_in_a_retry_names_its_store_as_the_first_snapshots_do() -> None:
+    def opened(*store_ids: int) -> Any:
+        return SimpleNamespace(sources=[SimpleNamespace(ident=each) for each in store_ids])
+
+    brange = BackupRange(Region(2, b"", b"", RegionEpoch(1, 1)), b"", b"", is_raw=False)
+    failures = [RangeFailure(replace(brange, view=view), "corruption", "") for view in (1, 0)]
+    found = renumbered(failures, opened(5, 6), opened(4, 5, 6))
+    assert [each.backup_range.view for each in found] == [2, 1]
 
 
 @pytest.mark.parametrize("stores", ["local"], indirect=True)

@@ -18,6 +18,7 @@ from bkctl.store.datadir.volume import Volume
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.space_guard import Needs, sparing_volume
 from tests.support.running_store import key_of, make_store, pinned, running, wait_until
@@ -113,6 +114,28 @@ def test_a_reader_closes_the_files_of_a_snapshot_that_is_gone(store: Running) ->
     with contextlib.closing(database):
         compact()
         wait_until(lambda: not pinned(path))
+
+
+def test_a_file_can_be_given_up_while_the_guard_looks_at_the_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.closing(HeldFiles(tmp_path, salvages=True)) as held:
+        for name in "ab":
+            (tmp_path / name).touch()
+            held.add({name: (0, "")})
+            (tmp_path / name).unlink()
+        fstat = os.fstat
+
+        def interrupted(descriptor: int) -> os.stat_result:
+            if "b" not in held.lost:
+                held.give_up("b", "no key")
+            return fstat(descriptor)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fstat", interrupted)
+            assert list(held.deleted()) == ["a"]
+        held.release(["b", "a"])
+        assert not held.deleted()
 
 
 def test_temporary_files_are_refused_only_next_to_a_running_store(
