@@ -307,15 +307,10 @@ class VersionSet:
 
         The result is empty for a flush or a compaction.
         """
-        if bool(edit.deleted) == bool(edit.new_files):
+        if not edit.moves_files:
             return []
         family = self.families.get(edit.numbers.get(FAMILY_ID, 0))
-        # Unlike an ingestion, a flush records the number of the next WAL.
-        if (
-            family is None
-            or family.name != FAMILY
-            or (edit.new_files and LOG_NUMBER in edit.numbers)
-        ):
+        if family is None or family.name != FAMILY:
             return []
         gone = (family.files[number] for number in edit.deleted if number in family.files)
         moved = map(decode_file, (*edit.new_files.values(), *gone))

@@ -78,6 +78,14 @@ class VersionEdit(Struct):
     logs_before: int = 0
     is_min_log_in_file: bool = False
 
+    @property
+    def moves_files(self) -> bool:
+        """Whether the edit ingests or drops SST files, unlike a flush or a compaction."""
+        if self.new_files:
+            # Unlike an ingestion, a flush records the number of the next WAL.
+            return not self.deleted and LOG_NUMBER not in self.numbers
+        return bool(self.deleted)
+
 
 def decode_edit(record: bytes) -> VersionEdit:
     """Decode a MANIFEST's record.

@@ -31,7 +31,7 @@ from bkctl.sst.format.file_reader import Pread
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import allow_descriptors, reading
 from bkctl.store.format.manifest import LiveFile, VersionSet
-from bkctl.store.format.version_edit import NEXT_FILE
+from bkctl.store.format.version_edit import NEXT_FILE, decode_edit
 from bkctl.store.format.wal_files import HeldLogs, OpenLog, file_numbers
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.named_manifest import FollowedManifest, NamedManifest
@@ -205,9 +205,22 @@ class Capture:
             self._rescued_blobs = self._rescue.blob_files()
             self._blobs.note({file.number: file for file in self._rescued_blobs}, is_complete=True)
 
+    def has_unlogged_changes(self) -> bool:
+        """Return whether the store may have changed since `run` in a way that its WAL lacks.
+
+        The size of a recycled WAL file does not limit it to the captured moment. Its later writes
+        fit the captured files only if none were ingested or dropped, and Titan has added none.
+        """
+        return (
+            any(decode_edit(record).moves_files for record in self.manifest.appended())
+            or self.manifest.named.is_replaced()
+            or self._has_titan_moved_on()
+        )
+
     def _moved_on(self) -> bool:
-        if self.manifest.named.moved_on():
-            return True
+        return self.manifest.named.moved_on() or self._has_titan_moved_on()
+
+    def _has_titan_moved_on(self) -> bool:
         if not self.has_titan:
             return _has_titan_files(self._layout.db_dir / FOLDER)
         return self._rescue is None and self._titan.named.moved_on()

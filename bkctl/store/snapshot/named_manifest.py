@@ -90,9 +90,11 @@ class NamedManifest:
 
     def moved_on(self) -> bool:
         """Return whether the MANIFEST has been replaced or no longer has `size` bytes."""
-        if self._current_content is not None and current(self._folder) != self._current_content:
-            return True
-        return size_of(self.path) != self.size
+        return self.is_replaced() or size_of(self.path) != self.size
+
+    def is_replaced(self) -> bool:
+        """Return whether CURRENT names another MANIFEST by now."""
+        return self._current_content is not None and current(self._folder) != self._current_content
 
 
 def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
@@ -166,6 +168,16 @@ class FollowedManifest(Generic[_Versions]):
         else:
             self._read(self._descriptor)
         return True
+
+    def appended(self) -> Iterator[bytes]:
+        """Yield the valid records that follow those in `versions`, without applying them."""
+        assert self._descriptor is not None
+        named, size = self.named, os.fstat(self._descriptor).st_size
+        file = OpenFile(named.path, self._descriptor, size, named.key, self._pread)
+        # A record that is still being written has not taken effect.
+        with contextlib.suppress(BrokenLogError):
+            blocks = read_blocks(file.read_at, size, self._offset)
+            yield from (record.payload for record in read_log(blocks, None, self._offset))
 
     def _read(self, descriptor: int) -> None:
         self.problem = None

@@ -333,9 +333,9 @@ class StoreSnapshot:
                     break
             else:
                 raise SourceError(
-                    f"{self.source}: cannot snapshot the store: it reused a WAL file {_ATTEMPTS} "
-                    "times while bkctl was copying it; try again when it is less busy, or set "
-                    "rocksdb.recycle-log-file-num to 0"
+                    f"{self.source}: cannot snapshot the store: it changed its files {_ATTEMPTS} "
+                    "times while bkctl was copying its recycled WAL; try again when it is less "
+                    "busy, or set rocksdb.recycle-log-file-num to 0"
                 )
         if layout.recycles_wal:
             self.guard.start()
@@ -381,6 +381,8 @@ class StoreSnapshot:
         self._logged = copies.copy(
             capture.logs, files, capture.wal_dir, damage, point_in_time=self._point_in_time
         )
+        if self._layout.recycles_wal and capture.has_unlogged_changes():
+            raise WalReusedError
         with temp_file_errors(self.db_dir):
             # Link only live files: RocksDB may reuse other numbers for the snapshot's new files.
             self.held.link_into(self.db_dir)

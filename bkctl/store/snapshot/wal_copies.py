@@ -41,7 +41,7 @@ WriteFile = Callable[[str, Iterable[bytes]], None]
 
 
 class WalReusedError(Exception):
-    """Raised if a running store that recycles WAL files has begun to overwrite one."""
+    """Raised if a running store that recycles WAL files has changed too much during the copy."""
 
 
 class WalGap(UncertainKeys, frozen=True, kw_only=True):

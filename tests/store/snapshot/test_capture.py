@@ -151,6 +151,33 @@ def test_a_wal_file_that_is_reused_during_the_copy_starts_a_new_round(
     store.close()
 
 
+@pytest.mark.parametrize(("ingests", "files"), [(True, 1), (False, 0)])
+def test_an_ingestion_during_the_copy_of_a_recycled_wal_starts_a_new_round(
+    tmp_path, monkeypatch, ingests, files
+) -> None:
+    store = BusyStore(tmp_path / "db")
+    store.put("raft")
+    writer = SstFileWriter(Options(raw_mode=True))
+    writer.open(str(tmp_path / "ingested.sst"))
+    writer[b"k"] = b"later writes in the WAL depend on this"
+    writer.finish()
+
+    def ingest() -> None:
+        store.families["default"].ingest_external_file([str(tmp_path / "ingested.sst")])
+
+    put, changes = wal_copies.WalCopies._put, [ingest if ingests else store.flush]
+
+    def late(self, log, batches) -> None:
+        while changes:
+            changes.pop()()
+        put(self, log, batches)
+
+    monkeypatch.setattr(wal_copies.WalCopies, "_put", late)
+    with StoreSnapshot(structs.replace(locate(store.path), recycles_wal=True)) as view:
+        assert len(view.state.live_files) == files
+    store.close()
+
+
 def test_cancelling_ends_the_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = BusyStore(tmp_path / "db")
     before_rounds_end(monkeypatch, store.flush)
