@@ -11,6 +11,8 @@ its position in the batch, and is handled in one of two ways:
 
 Moving up keeps the order of all writes. It also keeps their order relative to ingested SST files,
 because RocksDB flushes the keys that such a file overlaps before it gives the file its number.
+Some TiKV versions reuse the latest numbers after an ingestion. The numbers are therefore kept
+exactly around such a step back, and at the end of a chunk, where one may follow.
 `bkctl.store.titan.log_entries` shows the format of the writes.
 """
 
@@ -40,6 +42,8 @@ _INVALID = 1 << 40
 _FEW_BATCHES = 24
 # RocksDB holds a whole batch in memory.
 _JOINED_SIZE = 4 << 20
+# Far more than a store writes while it records an ingestion in its MANIFEST.
+_EXACT_TAIL = 1 << 20
 
 
 class _Tables(Struct, frozen=True):
@@ -101,14 +105,22 @@ def unflushed_batches(
     is_blob = is_kept & ((tags == _BLOB_INDEXES[0]) | (tags == _BLOB_INDEXES[1]))
     if is_blob.any():
         data = _with_marked_blobs(data, starts[is_blob], ends[is_blob], mark_blobs)
-    filler = _filler(min(flushed)) if flushed and keeps_sequences else b""
     has_gap = sequences[1:] != (sequences + counts)[:-1]
-    breaks = np.flatnonzero(has_gap | (np.diff(chunk.starts // _JOINED_SIZE) > 0)) + 1
-    for batch, after in pairwise([0, *breaks.tolist(), len(counts)]):
+    is_in_tail = chunk.ends > chunk.ends[-1] - _EXACT_TAIL
+    is_cut = (np.diff(chunk.starts // _JOINED_SIZE) > 0) | (is_in_tail[1:] != is_in_tail[:-1])
+    least_from = np.minimum.accumulate(sequences[::-1])[::-1]
+    highest_before = np.r_[0, np.maximum.accumulate(sequences + counts)]
+    for batch, after in pairwise(
+        [0, *(np.flatnonzero(has_gap | is_cut) + 1).tolist(), len(counts)]
+    ):
         first, last = int(firsts[batch]), int(firsts[after])
+        end = int(sequences[batch]) + last - first
+        is_exact = keeps_sequences or after == len(counts) or is_in_tail[batch]
+        is_exact = is_exact or least_from[after] < end or highest_before[batch] > sequences[batch]
+        filler = _filler(min(flushed)) if flushed and is_exact else b""
         kept = np.flatnonzero(is_kept[first:last])
         count = last - first if filler else len(kept)
-        header = _HEADER.pack(int(sequences[batch]) + last - first - count, count)
+        header = _HEADER.pack(end - count, count)
         writes = _kept_writes(data, starts[first:last], ends[first:last], kept, filler)
         yield b"".join(chain([header], writes))
 

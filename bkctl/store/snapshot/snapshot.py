@@ -335,7 +335,7 @@ class StoreSnapshot:
                 raise SourceError(
                     f"{self.source}: cannot snapshot the store: it changed its files {_ATTEMPTS} "
                     "times while bkctl was copying its recycled WAL; try again when it is less "
-                    "busy, or set rocksdb.recycle-log-file-num to 0"
+                    "busy"
                 )
         if layout.recycles_wal:
             self.guard.start()

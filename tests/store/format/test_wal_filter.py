@@ -12,7 +12,7 @@ from rocksdict import Options, Rdict, WriteBatch
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, write_records
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.store.datadir.layout import locate
-from bkctl.store.format import wal_chunks
+from bkctl.store.format import wal_chunks, wal_filter
 from bkctl.store.format.wal_chunks import read_chunks
 from bkctl.store.format.wal_filter import unflushed_batches
 from bkctl.store.format.wal_reader import located_batches
@@ -50,7 +50,7 @@ def random_batches(rng: random.Random, count: int) -> list[bytes]:
                 )
                 write += text(b"\1" + rng.randbytes(size))
             writes.append(write)
-        sequence += rng.choice([0] * 20 + [1, 3, -1 if sequence > 1 else 0])
+        sequence += rng.choice([0] * 20 + [1, 3, -min(6, sequence - 1)])
         batches.append(struct.pack("<QI", sequence, len(writes)) + b"".join(writes))
         sequence += len(writes)
     return batches
@@ -119,7 +119,8 @@ def test_chunks_have_the_batches_and_the_error_of_the_plain_reader(seed, monkeyp
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_filter_keeps_the_unflushed_writes_in_order(seed: int) -> None:
+def test_the_filter_keeps_the_unflushed_writes_in_order(seed: int, monkeypatch) -> None:
+    monkeypatch.setattr(wal_filter, "_EXACT_TAIL", 5000)
     rng = random.Random(seed)
     batches = random_batches(rng, rng.choice([5, 200]))
     flushed = set(rng.sample(range(4), rng.randrange(4)))
@@ -128,6 +129,10 @@ def test_the_filter_keeps_the_unflushed_writes_in_order(seed: int) -> None:
     assert [each for each in exact if each[1] not in flushed] == expected
     assert all(len(write) <= 3 for _, family, write in exact if family in flushed)
     moved = writes_of(filtered(batches, flushed, exact=False))
+    moved = [each for each in moved if each[1] not in flushed]
+    # RocksDB orders the writes to a key by sequence number, even where that goes backwards.
+    order = [sorted(range(len(w)), key=lambda n, w=w: w[n][0]) for w in (moved, expected)]
+    assert order[0] == order[1]
     assert [each[1:] for each in moved] == [each[1:] for each in expected]
     assert all(new[0] >= old[0] for new, old in zip(moved, expected, strict=True))
     # No write takes the number of an ingested file.
@@ -137,7 +142,7 @@ def test_the_filter_keeps_the_unflushed_writes_in_order(seed: int) -> None:
 def test_a_value_of_several_megabytes_is_filtered_too() -> None:
     values = [bytes(3 << 20), *[b"v"] * 40]
     batches = [struct.pack("<QI", n, 1) + b"\1\1k" + text(v) for n, v in enumerate(values, 1)]
-    assert filtered(batches, {0}, exact=False) == [struct.pack("<QI", 42, 0)]
+    assert filtered(batches, {0}, exact=False) == [struct.pack("<QI", 1, 41) + bytes(82)]
 
 
 @pytest.mark.parametrize("count", [3, 100])
