@@ -45,6 +45,9 @@ class Quiet:
         self.failed.append(message)
         self.on_event("range_failed")
 
+    def gave_up(self, keys: object) -> None:
+        self.on_event("gave_up")
+
     def finished(self) -> None:
         self.on_event("finished")
 
