@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
@@ -32,8 +32,8 @@ from bkctl.store.datadir.volume import Volume
 from bkctl.store.titan.manifest import FOLDER
 
 if TYPE_CHECKING:
-    from bkctl.store.format.manifest import LiveFile
-    from bkctl.store.snapshot.snapshot import StoreSnapshot
+    from bkctl.store.format.manifest import LiveFile, ManifestState
+    from bkctl.store.snapshot.held_files import HeldFiles
     from bkctl.store.titan.manifest import BlobFileMeta
 
 _POLL_SECONDS = 0.05
@@ -105,13 +105,35 @@ def _describe(volume: Volume, free: int) -> str:
     )
 
 
+class Guarded(Protocol):
+    """The parts of a StoreSnapshot that its guard uses."""
+
+    db_dir: Path
+    is_live: bool
+    state: ManifestState
+    held: HeldFiles
+    held_blobs: HeldFiles
+
+    @property
+    def folder(self) -> Path:
+        """The snapshot's private directory."""
+
+    @property
+    def source(self) -> Path:
+        """The store's own database directory."""
+
+    @property
+    def blob_files(self) -> tuple[BlobFileMeta, ...]:
+        """The Titan blob files that the snapshot holds open."""
+
+
 class SpaceGuard:
     """Watches the volume of a snapshot's store until `close`, once TiKV runs on that store.
 
     `release` is set when all files have been released.
     """
 
-    def __init__(self, snapshot: StoreSnapshot) -> None:
+    def __init__(self, snapshot: Guarded) -> None:
         self._snapshot = snapshot
         self._needs: Needs | None = None
         self._files: dict[str, LiveFile] = {}
