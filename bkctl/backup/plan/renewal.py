@@ -101,7 +101,7 @@ def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunR
 def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
     """Return the result of `attempt`, which opens the stores, and repeat it after a release.
 
-    `attempt` is told whether it is a repetition, and must then call `require_gc_held`. It may raise
+    `attempt` gets True in a repetition, and must then call `require_gc_held`. It may raise
     LowSpaceError only before it has stored anything.
     """
     renewals, reason = Renewals(notify, has_plain_keys=False), ""

@@ -123,8 +123,8 @@ def retry_locked_ranges(
     """Retry the key ranges that failed on transaction locks, and return `result` updated.
 
     `--resolve-locks` asks the cluster to resolve the locks first, and `--wait-locks` waits for
-    their transactions to end. `again` backs up key ranges from new snapshots, and is told which of
-    `stores` it needs for that, by index.
+    their transactions to end. `again` backs up key ranges from new snapshots, and gets the indexes
+    of the `stores` that it needs for that.
     """
     if not any(failure.kind == LOCKED for failure in result.failures):
         return result

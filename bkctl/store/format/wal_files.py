@@ -68,7 +68,7 @@ class HeldLogs:
         for number in [number for number in self._logs if number < min_number]:
             self._close(number)
         last, prefix = max(next_file, self._highest) + _MARGIN, f"{self.folder}/"
-        # From the newest down, so that no file is passed over just before it is created.
+        # From the newest down, so that finding a file implies finding all older ones.
         numbers = range(last, max(self._first_new, min_number) - 1, -1)
         self._open([n for n in numbers if os.access(f"{prefix}{n:06}.log", os.F_OK)])
         self._first_new = next_file - _MARGIN
