@@ -38,6 +38,7 @@ from bkctl.backup.plan.damaged_store import (
     retry_without_corrupt_keys,
     undecided_keys,
 )
+from bkctl.backup.plan.lost_quorum import minority_keys, refuse_lost_quorums
 from bkctl.backup.plan.open_stores import RenewableStores, can_repair
 from bkctl.backup.plan.renewal import (
     Renewals,
@@ -107,7 +108,7 @@ def run_plan(
         if lost:
             task = replace(task, hidden=hide(lost, scope, job.stores))
         result, task = _run_first(job, task, ranges, context, read)
-        retry = _RangeRetry(job, task, context, read.doubtful)
+        retry = _RangeRetry(job, task, context, read.doubtful, minority_keys(read))
         renewed = partial(_continue_after_release, retry=retry)
         result = renewed(result)
         again = partial(_run, job, task, context=context)
@@ -156,7 +157,7 @@ def _run_first(
         context.notify(f"{e}; all ranges are read from new store snapshots")
         NeededFiles(job.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
-        return _RangeRetry(job, task, context, read.doubtful)(planned), task
+        return _RangeRetry(job, task, context, read.doubtful, minority_keys(read))(planned), task
     except LowSpaceError as e:
         NeededFiles(job.stores.sources, task, ()).update()
         return released_before(ranges, e), task
@@ -390,13 +391,15 @@ def _make_size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
 class _RangeRetry(Struct, frozen=True):
     """A callable that backs up failed key ranges again from a new store snapshot.
 
-    `doubtful` are the keys that the backup already reports as lost or uncertain.
+    `doubtful` are the keys that the backup already reports as lost or uncertain, and `minority`
+    those that it reports as read without a quorum.
     """
 
     job: Job
     task: BackupTask
     context: RunContext
     doubtful: KeySet
+    minority: KeySet
 
     def __call__(
         self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
@@ -432,6 +435,7 @@ class _RangeRetry(Struct, frozen=True):
             store_id = job.store_id or opened.stores.ident.store_id
             job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True, base=base)
             read = plan_reads(job, found, executor.find_changes)
+            read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
             if job.request.source.salvages:  # Newly found damage would be missing from the report.
                 known = ALL_KEYS - (read.doubtful - self.doubtful)

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
+from bkctl.backup import phases, pipeline
 from bkctl.backup.dask.remote import RemoteSource
 from bkctl.backup.dispatch import lock_retry
 from bkctl.backup.dispatch.range_failure import RangeFailure
@@ -117,6 +118,29 @@ def test_only_a_troubled_store_and_that_of_a_locked_range_are_opened_again(
     assert dict(pairs_of(stores.folder / "r", "b")) == ROWS | {b"new": b"x"}
     report = json.loads((stores.folder / "r/b/report.json").read_bytes())
     assert not report.get("minority")
+
+
+@pytest.mark.parametrize("stores", ["local"], indirect=True)
+@pytest.mark.parametrize("from_the_start", [False, True])
+def test_a_retry_reads_without_a_quorum_only_what_the_report_lists(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch, from_the_start: bool
+) -> None:
+    plan_reads = phases.plan_reads
+
+    def without_quorum(*arguments: Any) -> Any:
+        read = plan_reads(*arguments)
+        return replace(read, minority=tuple(each.region.id for each in read.plan.ranges))
+
+    for module in (phases, pipeline) if from_the_start else (phases,):
+        monkeypatch.setattr(module, "plan_reads", without_quorum)
+    monkeypatch.setattr(lock_retry, "pause_for", lambda *_: stores.commit())
+    for name in ("snapshot.snapshot", "datadir.store_tail"):
+        monkeypatch.setattr(f"bkctl.store.{name}.is_open", lambda path: True)
+    done = stores.backup("--wait-locks", "10m", "--no-resolve-locks", "--allow-minority")
+    assert done.code != 0
+    assert (done.code == 7) == from_the_start, done.stderr
+    assert (stores.folder / "r/b/backupmeta").exists() == from_the_start
+    assert ("lost its quorum during the backup" in done.stderr) != from_the_start
 
 
 def test_a_failure_in_a_retry_names_its_store_as_the_first_snapshots_do() -> None:
