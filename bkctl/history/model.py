@@ -32,12 +32,13 @@ class KeyHistory(Struct, frozen=True, gc=False):
     """A raw user key's value at the start of a time range, and its versions in it, oldest first.
 
     A row can have more versions than fit in memory, so `versions` can be read only once, and only
-    until the next key is requested.
+    until the next key is requested. `doubt` says why `before` may be wrong, if it may.
     """
 
     key: bytes
     before: bytes | None
     versions: Iterable[Version]
+    doubt: str = ""
 
 
 class History(Protocol):

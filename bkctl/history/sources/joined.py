@@ -38,7 +38,8 @@ class JoinedHistory:
                 yield new
                 new = next(later, None)
             if new is not None and new.key == old.key:
-                yield KeyHistory(old.key, old.before, chain(old.versions, new.versions))
+                versions = chain(old.versions, new.versions)
+                yield KeyHistory(old.key, old.before, versions, old.doubt)
                 new = next(later, None)
             else:
                 yield old
