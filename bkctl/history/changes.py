@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 
 from msgspec import Struct
 
@@ -71,11 +71,12 @@ def changed_rows(history: History, table: PhysicalTable) -> Iterator[KeyHistory]
 
 
 def read_changes(
-    history: History, table: PhysicalTable, txn: int | None = None, key: bytes | None = None
+    history: History, table: PhysicalTable, txns: Set[int] = frozenset(), key: bytes | None = None
 ) -> Iterator[ChangeBatch]:
     """Yield the changes of a table's rows; those of one row come in the order of their commits.
 
-    `txn` limits them to the transaction with that start timestamp, and `key` to one row.
+    `txns`, unless empty, limits them to the transactions with these start timestamps, and `key` to
+    one row.
     """
     rows = changed_rows(history, table) if key is None else history.changed(key, key + b"\0")
     first = table.definitions[0]
@@ -94,7 +95,7 @@ def read_changes(
             after = version.value
             if version.is_lock or after == before:
                 continue
-            if version.commit_ts >= public_since and (txn is None or version.start_ts == txn):
+            if version.commit_ts >= public_since and (not txns or version.start_ts in txns):
                 changes.append(Change(row.key, version.start_ts, version.commit_ts, before, after))
                 size += len(before or b"") + len(after or b"")
                 if len(changes) >= BATCH_ROWS or size >= BATCH_BYTES:

@@ -111,7 +111,7 @@ def changes(
         raw_key = None
         if row is not None:
             raw_key, selected = _find_row(row, selected)
-        ddl = [] if selection.txn or row else list_ddl(history, selected, wanted)
+        ddl = [] if selection.txns or row else list_ddl(history, selected, wanted)
         batches = _read(history, selected, selection, raw_key)
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, as_json=output.json)
@@ -199,13 +199,13 @@ def _read(
 ) -> Iterator[ChangeBatch]:
     from bkctl.history.changes import read_changes
 
-    is_found = False
+    txns, found = selection.txns, set[int]()
     for table in tables:
-        for batch in read_changes(history, table, selection.txn, key):
-            is_found = True
+        for batch in read_changes(history, table, txns, key):
+            if txns:
+                found.update(each.start_ts for each in batch.changes)
             yield batch
-    if selection.txn is not None and not is_found:
-        raise selection.not_found(history.end_ts)
+    selection.check_found(found, history.end_ts)
 
 
 def _list_transactions(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from typing import Annotated
 
 import typer
@@ -51,14 +52,14 @@ class Selection(OptionGroup, frozen=True):
             help=f"Select what was committed up to this time. {_TIMES}",
         ),
     ] = None
-    txn: Annotated[
-        int | None,
+    txn_ids: Annotated[
+        list[int] | None,
         typer.Option(
             "--txn",
             metavar="ID",
             parser=_parse_id,
             callback=only_if_given,
-            help="Select only the transaction with this ID, which is its start timestamp.",
+            help="Select the transaction with this ID, which is its start timestamp. Repeatable.",
         ),
     ] = None
 
@@ -75,11 +76,23 @@ class Selection(OptionGroup, frozen=True):
         ),
     ] = None
 
+    @property
+    def txns(self) -> frozenset[int]:
+        """The IDs of the selected transactions, or no IDs if the time range alone selects."""
+        return frozenset(self.txn_ids or ())
+
+    @property
+    def txn(self) -> int | None:
+        """The ID of the only selected transaction."""
+        if len(self.txns) > 1:
+            raise UsageError("specify --txn only once")
+        return min(self.txns, default=None)
+
     def checked_start(self) -> int:
         """Return the start of the time range, or raise UsageError if the options are invalid."""
         if redaction.is_on():
             raise UsageError("--redact would hide the rows that this command prints; remove it")
-        start = self.txn if self.start_ts is None else self.start_ts
+        start = min(self.txns, default=None) if self.start_ts is None else self.start_ts
         if start is None:
             raise UsageError("specify --start-ts, such as --start-ts -10m, or --txn ID")
         if self.end_ts is not None and start > self.end_ts:
@@ -92,9 +105,17 @@ class Selection(OptionGroup, frozen=True):
 
     def check_source(self, *, is_net: bool) -> None:
         """Raise UsageError if a transaction is selected, but the source has no transactions."""
-        if is_net and self.txn is not None:
+        if is_net and self.txns:
             raise UsageError(
                 "--txn: backups have no history of transactions; add --log, or use --pd or --db"
+            )
+
+    def check_found(self, found: Set[int], end_ts: int) -> None:
+        """Raise UsageError with the selected IDs that are not in `found`, if there are any."""
+        if missing := sorted(self.txns - found):
+            raise UsageError(
+                f"--txn {', '.join(map(str, missing))}: no such transaction has changed the "
+                f"selected rows up to {format_ts(end_ts)}; bkctl changes lists the IDs"
             )
 
     def not_found(self, end_ts: int) -> UsageError:

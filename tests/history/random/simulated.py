@@ -92,7 +92,7 @@ class SimulatedDatabase:
         return [
             json.loads(line)
             for table in physical_tables(history)
-            for batch in read_changes(history, table, txn)
+            for batch in read_changes(history, table, set() if txn is None else {txn})
             for line in json_lines(batch).splitlines()
         ]
 
