@@ -36,6 +36,15 @@ class Tls(Struct, frozen=True):
         """The paths of the client certificate and its key, in the form that HTTP clients expect."""
         return (str(self.cert), str(self.key)) if self.cert and self.key else None
 
+    def context(self) -> ssl.SSLContext:
+        """Return a client context that verifies the server's certificate and its name."""
+        import ssl
+
+        context = ssl.create_default_context(cafile=self.ca)
+        if self.pair:
+            context.load_cert_chain(*self.pair)
+        return context
+
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
         """Read the CA certificate, the private key and the client certificate, in gRPC's order.
 
@@ -44,38 +53,43 @@ class Tls(Struct, frozen=True):
         return _read("--ca", self.ca), _read("--key", self.key), _read("--cert", self.cert)
 
 
-def make_tls(ca: Path | None, cert: Path | None, key: Path | None) -> Tls | None:
+def make_tls(
+    ca: Path | None, cert: Path | None, key: Path | None, prefix: str = "--"
+) -> Tls | None:
     """Validate --ca, --cert and --key and return the TLS settings, or None if none is set.
 
-    Raise UsageError, naming the option, if a file is unreadable or has the wrong contents.
+    The names of the options start with `prefix`. Raise UsageError, naming the option, if a file is
+    unreadable or has the wrong contents.
     """
     if ca is None and cert is None and key is None:
         return None
     if (cert is None) != (key is None):
-        missing = "--cert" if cert is None else "--key"
         raise UsageError(
-            f"{missing} is missing: a TLS client certificate requires both --cert and --key"
+            f"{prefix}{'cert' if cert is None else 'key'} is missing: a TLS client certificate "
+            f"requires both {prefix}cert and {prefix}key"
         )
     import ssl  # which most commands do without
 
-    tls = Tls(ca, cert, key)
-    tls.read()
+    for name, path in (("ca", ca), ("key", key), ("cert", cert)):
+        _read(prefix + name, path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if ca is not None:
         try:
             context.load_verify_locations(ca)
         except (ssl.SSLError, ValueError):
-            raise UsageError(f"--ca {ca}: the file contains no certificate in PEM format") from None
+            raise UsageError(
+                f"{prefix}ca {ca}: the file contains no certificate in PEM format"
+            ) from None
     if cert is not None and key is not None:
         try:
             # An empty password prevents OpenSSL from prompting for one.
             context.load_cert_chain(cert, key, password=b"")
         except (ssl.SSLError, ValueError):
             raise UsageError(
-                f"--cert {cert} and --key {key}: cannot load the client certificate. The files "
-                "must contain a PEM certificate and its private key, without a password"
+                f"{prefix}cert {cert} and {prefix}key {key}: cannot load the client certificate. "
+                "The files must contain a PEM certificate and its private key, without a password"
             ) from None
-    return tls
+    return Tls(ca, cert, key)
 
 
 def _read(name: str, path: Path | None) -> bytes | None:
@@ -147,13 +161,10 @@ def try_tls(
     is the connection timeout, and `protocol` is the ALPN protocol to offer.
     """
     import socket
-    import ssl
 
     try:
-        context = ssl.create_default_context(cafile=str(tls.ca) if tls and tls.ca else None)
+        context = (tls or Tls()).context()
         context.set_alpn_protocols([protocol])
-        if tls and tls.pair:
-            context.load_cert_chain(*tls.pair)
         with (
             socket.create_connection((host, port), seconds) as plain,
             context.wrap_socket(plain, server_hostname=host) as connection,

@@ -9,18 +9,17 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError, missing_library
+from bkctl.security import Tls
 
 if TYPE_CHECKING:
     from pymysql.connections import Connection
 
 DEFAULT_PORT = 4000
-_CONNECT_SECONDS = 15
 _CLIENT_ERRORS = range(2000, 3000)
 _SETTINGS = (
     "SET SESSION sql_mode = '', time_zone = '+00:00', foreign_key_checks = 0, "
@@ -31,18 +30,18 @@ _SETTINGS = (
 class SqlServer(Struct, frozen=True):
     """The address of a TiDB server and the credentials for it.
 
-    If the CA certificate file `ca` is set, the connection uses TLS and verifies the server.
+    If `tls` is set, the connection uses TLS and verifies the server.
     """
 
     host: str
     port: int = DEFAULT_PORT
     user: str = "root"
     password: str = ""
-    ca: Path | None = None
+    tls: Tls | None = None
 
     @classmethod
     def at(
-        cls, address: str, user: str = "root", password: str = "", ca: Path | None = None
+        cls, address: str, user: str = "root", password: str = "", tls: Tls | None = None
     ) -> SqlServer:
         """Describe the TiDB server at `address`, which is `host` or `host:port`.
 
@@ -53,7 +52,7 @@ class SqlServer(Struct, frozen=True):
             host, port = address, str(DEFAULT_PORT)
         if not host or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 1 << 16:
             raise UsageError(f"--tidb {address!a} is not a valid address; write HOST:PORT")
-        return cls(host.strip("[]"), int(port), user, password, ca)
+        return cls(host.strip("[]"), int(port), user, password, tls)
 
     def __str__(self) -> str:
         return f"TiDB at {self.host}:{self.port}"
@@ -89,20 +88,12 @@ class SqlClient:
             import pymysql
         except ImportError:
             raise missing_library("connecting to TiDB", "pymysql>=1.1") from None
+        from bkctl.tikv.sql_login import log_in
+
         server = self.server
         try:
-            connection: Connection[Any] = pymysql.connect(
-                host=server.host,
-                port=server.port,
-                user=server.user,
-                password=server.password,
-                charset="utf8mb4",
-                autocommit=True,
-                connect_timeout=_CONNECT_SECONDS,
-                init_command=_SETTINGS,
-                ssl_ca=str(server.ca) if server.ca else None,
-                ssl_verify_identity=True if server.ca else None,
-            )
+            connection = log_in(server.host, server.port, server.user, server.password, server.tls)
+            connection.query(_SETTINGS)
             for statement in self._settings:
                 connection.query(statement)
         except (pymysql.MySQLError, OSError, RuntimeError) as e:
@@ -110,7 +101,8 @@ class SqlClient:
             if code in _DENIED:
                 raise UsageError(
                     f"cannot log in to {server}: {message}; check --tidb-user, and "
-                    "BKCTL_TIDB_PASSWORD or --tidb-password-file"
+                    "BKCTL_TIDB_PASSWORD or --tidb-password-file. If TLS is required, specify "
+                    "--tidb-ca, and for REQUIRE X509 also --tidb-cert and --tidb-key"
                 ) from None
             raise ClusterError(f"{server} cannot be reached: {message}") from None
         return connection

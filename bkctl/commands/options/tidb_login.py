@@ -12,6 +12,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
+from bkctl.security import make_tls
 from bkctl.tikv.sql import SqlServer
 
 PASSWORD = "BKCTL_TIDB_PASSWORD"
@@ -21,7 +22,7 @@ _MAX_PASSWORD_BYTES = 4096
 class TidbLogin(OptionGroup, frozen=True):
     """Connection to TiDB
 
-    The user, password and CA certificate for the server that --tidb names.
+    The user, password and TLS files for the server that --tidb names.
     """
 
     tidb_user: Annotated[
@@ -51,10 +52,27 @@ class TidbLogin(OptionGroup, frozen=True):
             help="CA certificate (PEM) for a TLS connection to --tidb.",
         ),
     ] = None
+    tidb_cert: Annotated[
+        Path | None,
+        option(
+            "--tidb-cert",
+            metavar="FILE",
+            help="Client certificate (PEM) for --tidb, if the user has REQUIRE X509.",
+        ),
+    ] = None
+    tidb_key: Annotated[
+        Path | None,
+        option(
+            "--tidb-key",
+            metavar="FILE",
+            help="Private key (PEM) of the client certificate in --tidb-cert.",
+        ),
+    ] = None
 
     def server(self, address: str) -> SqlServer:
         """Describe the server at `address`, or raise UsageError if an option is invalid."""
-        return SqlServer.at(address, self.tidb_user, self.password(), self.tidb_ca)
+        tls = make_tls(self.tidb_ca, self.tidb_cert, self.tidb_key, "--tidb-")
+        return SqlServer.at(address, self.tidb_user, self.password(), tls)
 
     def password(self) -> str:
         """Return the TiDB password from --tidb-password-file, or from the environment by default.

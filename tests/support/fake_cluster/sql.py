@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import hashlib
 import socket
+import ssl
 import struct
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 _SCRAMBLE = b"12345678" + b"abcdefghijkl"
 _PLUGIN = b"mysql_native_password\0"
 # Protocol 4.1, secure connections, plugins, transactions; no EOF less than there always were.
 _CAPABILITIES = 0x00088200 | 0x00002000 | 0x00000008
+_TLS = 0x00000800
 _AUTOCOMMIT = 2
 _TEXT, _UTF8MB4 = 0xFD, 45
 _QUIT, _INIT_DB, _QUERY, _PING = 1, 2, 3, 14
@@ -34,8 +36,14 @@ class SqlProblem(Exception):
 class SqlServer:
     """Listens on a port of the loopback within its block; the only user has `password`."""
 
-    def __init__(self, answer: Callable[[str], Rows], password: str = "") -> None:
-        self.answer, self._password = answer, password
+    def __init__(
+        self,
+        answer: Callable[[str], Rows],
+        password: str | bytes = "",
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self.answer, self._tls = answer, tls
+        self._password = password.encode() if isinstance(password, str) else password
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.statements: list[str] = []
@@ -70,9 +78,13 @@ class SqlServer:
 
     def _serve(self, client: socket.socket) -> None:
         # Whatever ends this, the client is not left waiting.
-        with client, suppress(OSError, EOFError):
-            _send(client, 0, _greeting())
+        with client, suppress(OSError, EOFError), ExitStack() as stack:
+            _send(client, 0, _greeting(_CAPABILITIES | (_TLS if self._tls else 0)))
             number, response = _receive(client)
+            if self._tls:
+                client = stack.enter_context(self._tls.wrap_socket(client, server_side=True))
+                self._open.append(client)
+                number, response = _receive(client)
             if not self._is_right(response):
                 _send(client, number + 1, _error(SqlProblem(1045, "Access denied for user")))
                 return
@@ -104,7 +116,7 @@ class SqlServer:
         proof = response[user_end + 2 : user_end + 2 + size]
         if not self._password:
             return not proof
-        once = hashlib.sha1(self._password.encode()).digest()
+        once = hashlib.sha1(self._password).digest()
         mask = hashlib.sha1(_SCRAMBLE + hashlib.sha1(once).digest()).digest()
         return proof == bytes(a ^ b for a, b in zip(once, mask, strict=True))
 
@@ -113,13 +125,13 @@ _OK = b"\0\0\0" + struct.pack("<HH", _AUTOCOMMIT, 0)
 _EOF = b"\xfe" + struct.pack("<HH", 0, _AUTOCOMMIT)
 
 
-def _greeting() -> bytes:
+def _greeting(capabilities: int) -> bytes:
     return (
         b"\x0a5.7.25-TiDB-v5.2.0\0"
         + struct.pack("<I", 1)
         + _SCRAMBLE[:8]
         + b"\0"
-        + struct.pack("<HBHH", _CAPABILITIES & 0xFFFF, _UTF8MB4, _AUTOCOMMIT, _CAPABILITIES >> 16)
+        + struct.pack("<HBHH", capabilities & 0xFFFF, _UTF8MB4, _AUTOCOMMIT, capabilities >> 16)
         + bytes([len(_SCRAMBLE) + 1])
         + bytes(10)
         + _SCRAMBLE[8:]

@@ -1,0 +1,66 @@
+"""Log in to a TiDB server in the same way with every supported version of PyMySQL."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pymysql
+from pymysql.constants import CLIENT, CR, ER
+
+from bkctl.security import Tls
+
+_CONNECT_SECONDS = 15
+_LAST_OF_LATIN_1 = "\xff"
+
+
+class _TlsConnection(pymysql.Connection):
+    """A connection that requires TLS. PyMySQL 1.1 would go on without it if the server has none."""
+
+    server_capabilities: int
+
+    def _request_authentication(self) -> None:
+        if not self.server_capabilities & CLIENT.SSL:
+            raise pymysql.OperationalError(
+                CR.CR_SSL_CONNECTION_ERROR,
+                "the server does not offer TLS, which --tidb-ca and --tidb-cert require",
+            )
+        super()._request_authentication()  # type: ignore[misc]
+
+
+def log_in(
+    host: str, port: int, user: str, password: str, tls: Tls | None
+) -> pymysql.Connection[Any]:
+    """Open a connection in autocommit mode, or raise PyMySQL's error."""
+    kind: Callable[..., pymysql.Connection[Any]] = _TlsConnection if tls else pymysql.Connection
+    connect = partial(
+        kind,
+        host=host,
+        port=port,
+        user=_as_typed(user),
+        charset="utf8mb4",
+        autocommit=True,
+        connect_timeout=_CONNECT_SECONDS,
+        ssl=None if tls is None else _context(tls),
+    )
+    try:
+        return connect(password=_as_typed(password))
+    except pymysql.OperationalError as e:
+        # TiDB compares bytes, and the client that set the password may have sent Latin-1.
+        is_ambiguous = not password.isascii() and max(password) <= _LAST_OF_LATIN_1
+        if e.args[0] != ER.ACCESS_DENIED_ERROR or not is_ambiguous:
+            raise
+    return connect(password=password.encode("latin-1"))
+
+
+def _as_typed(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
+
+
+def _context(tls: Tls) -> ssl.SSLContext:
+    context = tls.context()
+    # Python 3.13 sets this flag, which rejects certificates that MySQL clients accept.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
