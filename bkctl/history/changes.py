@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.history.model import History, KeyHistory
+from bkctl.history.model import History, KeyHistory, Searching
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.table_filter import TableFilter
@@ -61,6 +61,9 @@ def select_tables(
                 f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "
                 "table with --filter"
             )
+    if isinstance(history, Searching):
+        parts = (TablePart(table.id) for table in selected)
+        history.expect([(rows.prefix, rows.end) for rows in parts])
     return selected
 
 

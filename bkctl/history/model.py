@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -71,3 +71,22 @@ class History(Protocol):
         Rollbacks are not versions. For TiDB's meta keys, `before` may be None if it is unknown.
         Raise a BkctlError if the source does not have all versions of these keys.
         """
+
+
+@runtime_checkable
+class Searching(Protocol):
+    """A history that can search many key ranges for changes at the cost of a few."""
+
+    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        """Announce the disjoint key ranges that `changed` will be called with."""
+
+
+@runtime_checkable
+class OmitsLocks(Protocol):
+    """A history whose `changed` can leave out the keys that were only locked.
+
+    It never does so for a single key, or for the table mysql.tidb.
+    """
+
+    def lock_reader(self, end: bytes) -> Callable[[bytes], Iterator[Version]]:
+        """Return a function that yields the versions of such keys, which must ascend to `end`."""

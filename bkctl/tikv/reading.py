@@ -19,7 +19,8 @@ _FIRST_LIMIT = 64
 _MOST = 4096
 
 Pairs = Iterator[tuple[bytes, bytes]]
-Pages = Iterator[tuple[ByteStrings, ByteStrings]]
+Page = tuple[ByteStrings, ByteStrings]
+Pages = Iterator[Page]
 """The keys and the values of each non-empty response."""
 
 _KEY, _VALUE, _HAS_ERROR = attrgetter("key"), attrgetter("value"), methodcaller("HasField", "error")
@@ -59,6 +60,18 @@ def raw_pages(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pag
         return answer.kvs, region
 
     return _pages(stores, start, end, ask)
+
+
+def last_raw_key(stores: StoreClient, family: str, start: bytes, end: bytes) -> bytes:
+    """Return the last RawKV key in `[start, end)` in the Region of `start`, or b"" if it has none.
+
+    `end` must not be empty.
+    """
+    request = kvrpcpb_pb2.RawScanRequest(
+        start_key=end, end_key=start, limit=1, cf=family, key_only=True, reverse=True
+    )
+    answer, _ = stores.scan(lambda store: store.tikv.RawScan, request)
+    return answer.kvs[0].key if answer.kvs else b""
 
 
 def _pages(

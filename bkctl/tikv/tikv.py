@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import Struct
 
 from bkctl.codec import memcomparable
-from bkctl.codec.proto import errorpb_pb2, import_service_pb2, metapb_pb2
+from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Peer, Region
 from bkctl.tikv.deadline import RetryCause
@@ -25,6 +25,7 @@ from bkctl.tikv.refusals import AnswerTooLargeError, RegionRefusedError, refusal
 if TYPE_CHECKING:
     import grpc
 
+    from bkctl.codec.proto.backup_service_pb2_grpc import BackupStub
     from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
     from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -34,7 +35,7 @@ DEADLINE_SECONDS = 60.0
 API_V2 = 2
 _TRY_SECONDS = 20.0
 # A retry cannot change these gRPC status codes.
-_FINAL_CODES = frozenset({"UNIMPLEMENTED", "INVALID_ARGUMENT", "PERMISSION_DENIED"})
+FINAL_CODES = frozenset({"UNIMPLEMENTED", "INVALID_ARGUMENT", "PERMISSION_DENIED"})
 
 _Request = TypeVar("_Request", bound=Any)
 _Response = TypeVar("_Response", bound=Any)
@@ -46,6 +47,7 @@ class Services(Struct, frozen=True):
 
     tikv: TikvStub
     importer: ImportSSTStub
+    backup: BackupStub
 
 
 Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]"]
@@ -59,11 +61,21 @@ class StoreClient:
 
     - `api_version`: 0 for API V1, and 2 for API V2.
     - `is_raw`: the requests are RawKV requests.
+    - `is_background`: the requests have low priority, and ask TiKV not to fill its block cache,
+      which RawKV requests do nevertheless.
     - `is_encoded`: the cluster's Region boundaries are in memcomparable encoding.
     """
 
-    def __init__(self, pd: PdClient, api_version: int = 0, *, is_raw: bool = False) -> None:
+    def __init__(
+        self,
+        pd: PdClient,
+        api_version: int = 0,
+        *,
+        is_raw: bool = False,
+        is_background: bool = False,
+    ) -> None:
         self.pd = pd
+        self._is_background = is_background
         self._api_version = api_version
         self.is_encoded = api_version == API_V2 or not is_raw
         self._regions = RegionCache()
@@ -115,17 +127,20 @@ class StoreClient:
     ) -> tuple[_Response, Region]:
         """Send a range request to the Region that contains its `start_key`.
 
-        The response covers only that Region, so the caller continues at the Region's end key.
+        The response covers only that Region, so the caller continues at the Region's end key. A
+        reverse request has its bounds swapped, and goes to the Region of its lower one too.
         """
-        end_key: bytes = request.end_key
+        is_reverse = getattr(request, "reverse", False)
+        lower, upper = ("end_key", "start_key") if is_reverse else ("start_key", "end_key")
+        end_key: bytes = getattr(request, upper)
 
         def clip(region: Region) -> _Request:
             # TiKV rejects a range that extends into the next Region.
             ends = (end_key, self.user_key(region.end_key))
-            request.end_key = min((end for end in ends if end), default=b"")
+            setattr(request, upper, min((end for end in ends if end), default=b""))
             return request
 
-        return self._call(request.start_key, method, clip, seconds)
+        return self._call(getattr(request, lower), method, clip, seconds)
 
     def _call(
         self,
@@ -159,6 +174,8 @@ class StoreClient:
 
         peer = region.leader or _first_to_ask(region)
         request.context.CopyFrom(context_of(region, peer, self._api_version))
+        if self._is_background:
+            request.context.priority, request.context.not_fill_cache = kvrpcpb_pb2.Low, True
         services = self.services_of(peer.store_id)
         try:
             response = method(services)(request, timeout=timeout)
@@ -168,7 +185,7 @@ class StoreClient:
             code = e.code().name if isinstance(e, grpc.Call) else ""
             if code == "RESOURCE_EXHAUSTED":
                 raise AnswerTooLargeError(problem) from None
-            if code in _FINAL_CODES or "IncompatibleApiVersion" in problem:
+            if code in FINAL_CODES or "IncompatibleApiVersion" in problem:
                 raise ClusterError(problem) from None
             self._forget(region, peer.store_id)
             if (other := _next_to_ask(region, peer)) is not None:
@@ -199,6 +216,7 @@ class StoreClient:
 
     def services_of(self, store_id: int) -> Services:
         """Return the gRPC stubs of a store, or raise ClusterError if PD does not know the store."""
+        from bkctl.codec.proto.backup_service_pb2_grpc import BackupStub
         from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
         from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -207,7 +225,7 @@ class StoreClient:
         services = self._services.get(addresses)
         if services is None:
             reads, imports = map(self.pd.channels.to, addresses)
-            services = Services(TikvStub(reads), ImportSSTStub(imports))
+            services = Services(TikvStub(reads), ImportSSTStub(imports), BackupStub(reads))
             self._services[addresses] = services
         return services
 

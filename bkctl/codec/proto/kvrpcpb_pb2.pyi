@@ -15,6 +15,12 @@ class APIVersion(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     V1TTL: _ClassVar[APIVersion]
     V2: _ClassVar[APIVersion]
 
+class CommandPri(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    Normal: _ClassVar[CommandPri]
+    Low: _ClassVar[CommandPri]
+    High: _ClassVar[CommandPri]
+
 class Op(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     Put: _ClassVar[Op]
@@ -42,6 +48,9 @@ class ChecksumAlgorithm(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 V1: APIVersion
 V1TTL: APIVersion
 V2: APIVersion
+Normal: CommandPri
+Low: CommandPri
+High: CommandPri
 Put: Op
 Del: Op
 Lock: Op
@@ -60,11 +69,12 @@ LockNotExistDoNothing: Action
 Crc64_Xor: ChecksumAlgorithm
 
 class Context(_message.Message):
-    __slots__ = ("region_id", "region_epoch", "peer", "term", "not_fill_cache", "replica_read", "resolved_locks", "api_version", "committed_locks", "request_source", "keyspace_id")
+    __slots__ = ("region_id", "region_epoch", "peer", "term", "priority", "not_fill_cache", "replica_read", "resolved_locks", "api_version", "committed_locks", "request_source", "keyspace_id")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
     NOT_FILL_CACHE_FIELD_NUMBER: _ClassVar[int]
     REPLICA_READ_FIELD_NUMBER: _ClassVar[int]
     RESOLVED_LOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +86,7 @@ class Context(_message.Message):
     region_epoch: _metapb_pb2.RegionEpoch
     peer: _metapb_pb2.Peer
     term: int
+    priority: CommandPri
     not_fill_cache: bool
     replica_read: bool
     resolved_locks: _containers.RepeatedScalarFieldContainer[int]
@@ -83,7 +94,7 @@ class Context(_message.Message):
     committed_locks: _containers.RepeatedScalarFieldContainer[int]
     request_source: str
     keyspace_id: int
-    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., not_fill_cache: bool = ..., replica_read: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., priority: _Optional[_Union[CommandPri, str]] = ..., not_fill_cache: bool = ..., replica_read: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
 
 class LockInfo(_message.Message):
     __slots__ = ("primary_lock", "lock_version", "key", "lock_ttl", "txn_size", "lock_type", "lock_for_update_ts", "use_async_commit", "min_commit_ts", "secondaries")

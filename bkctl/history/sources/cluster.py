@@ -1,6 +1,6 @@
-"""Reads the history of a running cluster from its write and default CFs, with RawScan.
+"""Reads the history of a running cluster from the changed parts of its write and default CFs.
 
-In API V1, RawKV requests return the stored MVCC records. Their keys are already encoded, like the
+In API V1, RawScan requests return the stored MVCC records. Their keys are already encoded, like the
 Region boundaries of a transactional cluster, so they are routed without further encoding. The scan
 needs no snapshot: once the end timestamp is settled and the locks are resolved, no version can be
 added to the time range, and the service GC safe point keeps any from being removed.
@@ -10,19 +10,20 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 from bkctl.backup.plan.tidb_safe_point import parse_time
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError, CorruptionError, UsageError
-from bkctl.history.model import KeyHistory, Schemas
+from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.cluster_locks import ClusterLocks
+from bkctl.history.sources.cluster_scan import ClusterScan
 from bkctl.history.sources.safe_point import check_safe_point, holding_gc
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
-from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
+from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
@@ -30,7 +31,7 @@ from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, Tabl
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import Pairs, pairs_of, raw_pages
+from bkctl.tikv.reading import Pages, Pairs, pairs_of
 from bkctl.tikv.settled_tso import take_settled_tso
 from bkctl.tikv.tikv import StoreClient
 
@@ -56,8 +57,10 @@ class ClusterHistory:
     ) -> None:
         self.start_ts, self.end_ts, self.notes = start_ts, end_ts, notes
         self.cluster_id, self._work_dir = pd.cluster_id, work_dir
-        self._pd, self._raw = pd, StoreClient(pd, is_raw=True)
-        self._locks = ClusterLocks(pd, end_ts, notify)
+        self._pd, self._locks = pd, ClusterLocks(pd, end_ts, notify)
+        raw = StoreClient(pd, is_raw=True, is_background=True)
+        self._scan = ClusterScan(raw, self._locks, start_ts, end_ts, notify)
+        self._mysql_tidb: TablePart | None = None
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         self._locks.clear(SCHEMAS, SCHEMAS_END)
@@ -70,10 +73,42 @@ class ClusterHistory:
         return reader.databases, tables()
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        self._locks.clear(start, end)
-        records = self._records(start, end)
+        if self._is_read_whole(start, end):
+            self._locks.clear(start, end)
+            records = self._records(start, end)
+        elif spans := self._scan.search((start, end)):
+            records = self._records(start, end, self._scan.changed_pages(spans))
+        else:
+            return
         yield from key_histories(records, self.start_ts, self.end_ts, self._work_dir)
         check_safe_point(self._pd.gc_safe_point(), self.start_ts)
+
+    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        self._scan.expect(ranges)
+
+    def lock_reader(self, end: bytes) -> Callable[[bytes], Iterator[Version]]:
+        upper = encode(end) if end else b""
+        writes, values = _Cursor(self._scan, "write", upper), _Cursor(self._scan, "default", upper)
+
+        def records_of(key: bytes) -> Pairs:
+            wanted, stop = key + encode_ts(self.end_ts), key + encode_ts(self.start_ts)
+            while (pair := writes.seek(wanted)) and pair[0] < stop:
+                yield pair
+                wanted = pair[0] + b"\0"
+
+        def read(key: bytes) -> Iterator[Version]:
+            pairs = records_of(encode(key))
+            if first := next(pairs, None):
+                records = Records(_batches(chain([first], pairs)), values.fetch)
+                for each in key_histories(records, self.start_ts, self.end_ts, self._work_dir):
+                    yield from each.versions
+
+        return read
+
+    def _is_read_whole(self, start: bytes, end: bytes) -> bool:
+        small = self._mysql_tidb
+        is_small = small is not None and small.prefix <= start and end <= small.end
+        return not end or is_small or end == start + b"\0"
 
     def tidb_safe_point(self) -> int | None:
         """Return the GC safe point in mysql.tidb, which TiDB advances before the one in PD."""
@@ -82,7 +117,7 @@ class ClusterHistory:
         if (table := next((each for each in tables if each.name == "tidb"), None)) is None:
             return None
         name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
-        rows = TablePart(table.id)
+        rows = self._mysql_tidb = TablePart(table.id)
         for key, row in visible_pairs(self._records(rows.prefix, rows.end), MAX_TS):
             found = text_in_row(row, name) or text_in_handle(key[len(rows.prefix) :])
             if found == b"tikv_gc_safe_point":
@@ -92,10 +127,11 @@ class ClusterHistory:
     def _schemas_at(self, ts: int) -> SchemaReader:
         return SchemaReader(lambda start, end: visible_pairs(self._records(start, end), ts))
 
-    def _records(self, start: bytes, end: bytes) -> Records:
+    def _records(self, start: bytes, end: bytes, writes: Pages | None = None) -> Records:
+        """Return the records of a range: those in `writes`, or else all."""
         upper = encode(end) if end else b""
-        writes = pairs_of(raw_pages(self._raw, "write", encode(start), upper))
-        return Records(_batches(writes), _LongValues(self._raw, upper).fetch)
+        pairs = pairs_of(writes or self._scan.pages("write", encode(start), upper))
+        return Records(_batches(pairs), _Cursor(self._scan, "default", upper).fetch)
 
 
 def _batches(pairs: Pairs) -> Iterator[Batch]:
@@ -104,36 +140,41 @@ def _batches(pairs: Pairs) -> Iterator[Batch]:
         yield ByteStrings.of(keys), ByteStrings.of(values)
 
 
-class _LongValues:
-    """A forward scan of the default CF, which starts again if the next wanted key is far ahead."""
+class _Cursor:
+    """A forward scan of a CF, which starts again if the next wanted key is far ahead."""
 
-    def __init__(self, raw: StoreClient, upper: bytes) -> None:
-        self._raw, self._upper = raw, upper
-        self._scan: Pairs = iter(())
+    def __init__(self, scan: ClusterScan, family: str, upper: bytes) -> None:
+        self._scan, self._family, self._upper = scan, family, upper
+        self._pairs: Pairs = iter(())
+        self._pair: tuple[bytes, bytes] | None = (b"", b"")
+
+    def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Return the first pair at or after `key`, which must not be below an earlier one."""
+        if self._pair is None or self._pair[0] >= key:
+            return self._pair
+        for pair in islice(self._pairs, _MOST_SKIPPED):
+            if pair[0] >= key:
+                self._pair = pair
+                return pair
+        self._pairs = pairs_of(self._scan.pages(self._family, key, self._upper))
+        self._pair = next(self._pairs, None)
+        return self._pair
 
     def fetch(self, keys: ByteStrings) -> Iterator[Batch]:
         values: list[bytes] = []
         size = 0
         for stop, key in enumerate(keys.trimmed(len(DATA_PREFIX), 0).tolist(), 1):
-            found, value = next(self._scan, (b"", b""))
-            values.append(value if found == key else self._find(key))
-            size += len(values[-1])
+            found, value = self.seek(key) or (b"", b"")
+            if found != key:
+                raise CorruptionError(
+                    f"the value of {key.hex().upper()} is missing from the cluster's default "
+                    "column family, although a write record refers to it"
+                )
+            values.append(value)
+            size += len(value)
             if size >= _VALUE_BYTES or stop == len(keys):
                 yield keys.slice(stop - len(values), stop), ByteStrings.of(values)
                 values, size = [], 0
-
-    def _find(self, key: bytes) -> bytes:
-        for found, value in islice(self._scan, _MOST_SKIPPED):
-            if found == key:
-                return value
-        self._scan = pairs_of(raw_pages(self._raw, "default", key, self._upper))
-        found, value = next(self._scan, (b"", b""))
-        if found != key:
-            raise CorruptionError(
-                f"the value of {key.hex().upper()} is missing from the cluster's default column "
-                "family, although a write record refers to it"
-            )
-        return value
 
 
 @contextlib.contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from bkctl.history.model import History, KeyHistory, Schemas
+from bkctl.history.model import History, KeyHistory, OmitsLocks, Schemas, Searching
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
 
 
@@ -30,8 +30,13 @@ class JoinedHistory:
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._earlier.schemas(needed)
 
+    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        if isinstance(self._later, Searching):
+            self._later.expect(ranges)
+
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         later = self._later.changed(start, end)
+        locks_of = self._later.lock_reader(end) if isinstance(self._later, OmitsLocks) else None
         new = next(later, None)
         for old in self._earlier.changed(start, end):
             while new is not None and new.key < old.key:
@@ -41,6 +46,9 @@ class JoinedHistory:
                 versions = chain(old.versions, new.versions)
                 yield KeyHistory(old.key, old.before, versions, old.doubt)
                 new = next(later, None)
+            elif locks_of is not None:
+                versions = chain(old.versions, locks_of(old.key))
+                yield KeyHistory(old.key, old.before, versions, old.doubt)
             else:
                 yield old
         if new is not None:

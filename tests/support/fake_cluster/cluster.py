@@ -19,9 +19,11 @@ from types import TracebackType
 import grpc
 
 from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.codec.proto.backup_service_pb2_grpc import add_BackupServicer_to_server
 from bkctl.codec.proto.import_service_pb2_grpc import add_ImportSSTServicer_to_server
 from bkctl.codec.proto.pdpb_pb2_grpc import add_PDServicer_to_server
 from bkctl.codec.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
+from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.data import Change, FileReader, StoreData
 from tests.support.fake_cluster.faults import Faults
 from tests.support.fake_cluster.importing import ImportService
@@ -177,6 +179,7 @@ class Cluster:
         store = self.state.stores[store_id]
         server = _server()
         add_TikvServicer_to_server(TikvService(self.state, store), server)
+        add_BackupServicer_to_server(BackupService(self.state, store), server)
         importing = ImportService(self.state, store, self._folder / f"import-{store_id}")
         add_ImportSSTServicer_to_server(importing, server)
         if store.is_tiflash:
@@ -219,6 +222,11 @@ class Cluster:
     def delete(self, raw_key: bytes) -> None:
         """Commit a delete, which nothing held."""
         record = Write("D", self.now()).to_bytes()
+        self._write(raw_key, [Change("write", versioned(raw_key, self.now()), record)])
+
+    def commit_lock(self, raw_key: bytes) -> None:
+        """Commit a transaction that only locked a key."""
+        record = Write("L", self.now()).to_bytes()
         self._write(raw_key, [Change("write", versioned(raw_key, self.now()), record)])
 
     def roll_back(self, raw_key: bytes, start_ts: int) -> None:

@@ -170,7 +170,12 @@ class TikvService(TikvServicer):
             if problem := self._misfit(request, "raw_scan", is_raw=True):
                 return kvrpcpb_pb2.RawScanResponse(kvs=[_failed(problem)])
             region = self._state.region_for(self._store, request.context)
-            found = self._raw(region, request.start_key, request.end_key, request.cf)
+            if request.reverse:
+                self._state.check_key(request.start_key, region, is_end=True)
+                found = self._raw(region, request.end_key, request.start_key, request.cf)
+                found = reversed(list(found))
+            else:
+                found = self._raw(region, request.start_key, request.end_key, request.cf)
             pairs = [
                 kvrpcpb_pb2.KvPair(key=key, value=b"" if request.key_only else value)
                 for key, value in islice(found, request.limit)
