@@ -169,6 +169,12 @@ class SqlTransaction:
             changed: int = cursor.execute(statement)
             return changed
 
+    def rows(self, statement: str) -> Sequence[tuple[Any, ...]]:
+        """Run a statement and return its rows, or raise SqlError."""
+        with _sql_errors(self._server), self._connection.cursor() as cursor:
+            cursor.execute(statement)
+            return tuple(cursor.fetchall())
+
     def commit(self) -> None:
         """Commit the transaction, or raise SqlError."""
         self.run("COMMIT")

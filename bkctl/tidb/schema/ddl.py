@@ -78,10 +78,10 @@ _DISPLAYED = {1: 4, 2: 6, 3: 11, 8: 20, 9: 9, _YEAR: 4, 15: 5, _BIT: 1, 253: 5, 
 
 _DECIMAL_LENGTH = 10
 _NOW, _TODAY = "CURRENT_TIMESTAMP", "CURRENT_DATE"
-_RANGE, _HASH, _LIST, _KEY = 1, 2, 3, 4
-_PARTED_BY = {_RANGE: "RANGE", _HASH: "HASH", _LIST: "LIST", _KEY: "KEY"}
+RANGE, HASH, LIST, KEY = 1, 2, 3, 4
+_PARTED_BY = {RANGE: "RANGE", HASH: "HASH", LIST: "LIST", KEY: "KEY"}
 _REFER = {1: "RESTRICT", 2: "CASCADE", 3: "SET NULL", 4: "NO ACTION", 5: "SET DEFAULT"}
-_UNITS = (
+TIME_UNITS = (
     *("MICROSECOND", "SECOND", "MINUTE", "HOUR", "DAY", "WEEK", "MONTH", "QUARTER", "YEAR"),
     *("SECOND_MICROSECOND", "MINUTE_MICROSECOND", "MINUTE_SECOND", "HOUR_MICROSECOND"),
     *("HOUR_SECOND", "HOUR_MINUTE", "DAY_MICROSECOND", "DAY_SECOND", "DAY_MINUTE", "DAY_HOUR"),
@@ -418,7 +418,7 @@ def _placement(policy: PolicyRef | None) -> str:
 
 
 def _ttl(ttl: TimeToLive) -> str:
-    unit = _name_at(_UNITS, ttl.interval_time_unit, "TTL time unit", first=1)
+    unit = _name_at(TIME_UNITS, ttl.interval_time_unit, "TTL time unit", first=1)
     parts = [
         f"TTL={quoted(ttl.column.text)} + INTERVAL {ttl.interval_expr} {unit}",
         f"TTL_ENABLE='{'ON' if ttl.enable else 'OFF'}'",
@@ -446,7 +446,7 @@ def _partition(partition: Partition) -> str:
     numbered = [f"p{number}" for number in range(len(definitions))]
     is_numbered = numbered == [each.name.text for each in definitions]
     has_more = any(each.comment or each.policy for each in definitions)
-    if partition.type in (_HASH, _KEY) and is_numbered and not has_more:
+    if partition.type in (HASH, KEY) and is_numbered and not has_more:
         return f"\nPARTITION BY {by} PARTITIONS {len(definitions)}"
     parts = ",\n ".join(_definition(partition.type, each) for each in definitions)
     return f"\nPARTITION BY {by}\n({parts})"
@@ -464,9 +464,9 @@ def _without_outer_parentheses(expression: str) -> str:
 
 def _definition(kind: int, each: PartitionDefinition) -> str:
     line = f"PARTITION {quoted(each.name.text)}"
-    if kind == _RANGE:
+    if kind == RANGE:
         line += f" VALUES LESS THAN ({', '.join(each.less_than or ())})"
-    elif kind == _LIST:
+    elif kind == LIST:
         rows = each.in_values or [["DEFAULT"]]
         values = (f"({', '.join(row)})" if len(row) > 1 else "".join(row) for row in rows)
         line += f" VALUES IN ({', '.join(values)})"
