@@ -2,31 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from itertools import groupby, pairwise
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Finding
-from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.names import META_NAME
-from bkctl.repository.catalog.log_backup import LogRange, list_log_files, read_log_range
-from bkctl.repository.log.backup import LogBackup, read_log_meta
+from bkctl.repository.catalog.log_backup import (
+    LogRange,
+    list_log_files,
+    read_log_range,
+    read_truncation,
+)
+from bkctl.repository.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
+from bkctl.repository.log.damage import Bounds, LogSalvage, Missing
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.repository.log.metadata import Part, list_metadata, read_migrations, read_parts
+from bkctl.repository.log.part_index import times_of
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader, Records
-from bkctl.storage.base import Storage
+from bkctl.repository.log.unlisted import DataFile, data_file
+from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, table_prefix
 
 
 class LogCheck(Struct):
-    """The result of checking a br log backup; `range` is None if it cannot be determined."""
+    """The result of checking a br log backup; `range` is None if it cannot be determined.
+
+    The range ends before the first damage.
+    """
 
     range: LogRange | None = None
     files: int = 0
@@ -34,6 +46,12 @@ class LogCheck(Struct):
     checked_bytes: int = 0
     findings: list[Finding] = []
     notices: list[str] = []
+
+
+class _Times(Struct, frozen=True):
+    is_write: bool
+    min_ts: int
+    max_ts: int
 
 
 class LogChecker:
@@ -59,6 +77,10 @@ class LogChecker:
         self._reader = PartReader(backup_dir, keys)
         self._found = LogCheck()
         self._table_ids: set[int] = set()
+        self._damaged_from = MAX_TS
+        self._first_needed = 0  # The oldest start timestamp of a commit in the range.
+        # The parts of each missing file, reduced to their times.
+        self._absent: dict[str, list[_Times]] = {}
 
     def run(self) -> LogCheck:
         """Run the checks and return their result.
@@ -68,58 +90,134 @@ class LogChecker:
         storage, backup_dir, found = self._storage, self._backup_dir, self._found
         try:
             migrations = read_migrations(storage, backup_dir)
-            start_ts = max(read_log_meta(backup_dir).start_version, migrations.truncated_to)
-            found.range = times = read_log_range(storage, backup_dir, start_ts)
+            task_start_ts = read_log_meta(backup_dir).start_version
+            times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
+            self._first_needed = times.start_ts
+            unlisted = self._check_files(times)
+            if read_truncation(backup_dir) > times.start_ts:
+                times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
         except CorruptionError as e:
             self._report(META_NAME, e)
             return found
-        found.notices.append(
-            f"br log backup from {format_ts(times.start_ts)} to {format_ts(times.end_ts)}; any "
-            "time in this range can be restored from an earlier backup that also ends in it"
-        )
         if migrations.unsupported:
             found.notices.append(
                 f"{migrations.unsupported}, so only br can restore from this log backup, and "
                 "missing data files and values cannot be detected"
             )
-        self._check_files(may_lack_files=bool(migrations.unsupported))
-        if self._joins and not found.findings and not migrations.unsupported:
-            self._check_values(times)
+        else:
+            self._report_absent(times)
+            if unlisted:
+                self._check_unlisted(unlisted, times)
+            if self._joins and not found.findings:
+                self._check_values(times)
+        found.range = replace(
+            times, end_ts=max(times.start_ts, min(times.end_ts, self._damaged_from - 1))
+        )
+        found.notices.insert(0, self._describe(times, found.range.end_ts))
         return found
 
-    def _check_files(self, *, may_lack_files: bool) -> None:
+    def _describe(self, times: LogRange, intact_to: int) -> str:
+        found = self._found
+        why = " (truncated there)" if times.is_truncated else ""
+        text = f"br log backup from {format_ts(times.start_ts)}{why} to {format_ts(times.end_ts)}"
+        if found.findings:
+            after = f" after {format_ts(intact_to)}" if intact_to > times.start_ts else ""
+            return f"{text}; it is damaged{after}, so not all of this range is usable"
+        if times.start_ts == times.end_ts:
+            return f"{text}; its checkpoint has not advanced, so it has no changes yet"
+        if found.files_read < found.files:
+            return f"{text}; not all of its data files were read"
+        return (
+            f"{text}; any time in this range can be restored from an earlier backup that also "
+            "ends in it"
+        )
+
+    def _check_files(self, times: LogRange) -> list[DataFile]:
+        """Check the files that the metadata lists, and return the others."""
         # TiKV writes a data file before its metadata, so this order is safe while the task runs.
         names = list_metadata(self._storage, self._backup_dir)
         sizes = list_log_files(self._storage, self._backup_dir, LOG_DATA_FOLDER)
+        seen: set[str] = set()
         for name in names:
             try:
                 listed = read_parts(self._backup_dir, name)
+            except NotFoundError:
+                continue  # A truncation has removed it; otherwise its data files are unlisted.
             except CorruptionError as e:
-                self._report(name, e)
+                self._report(name, e, times_of(name)[0])
                 continue
-            self._table_ids.update(part.info.table_id for part in listed)
+            for part in listed:
+                self._table_ids.add(part.info.table_id)
+                if part.is_write and part.info.max_ts > times.start_ts:
+                    self._first_needed = min(self._first_needed, part.info.min_start_ts)
             for path, of_file in groupby(listed, lambda part: part.path):
-                self._found.files += 1
-                size = sizes.pop(path, None)
-                if size is not None:
+                if path in seen:
+                    continue
+                seen.add(path)
+                if (size := sizes.pop(path, None)) is None:
+                    self._note_absent(list(of_file))
+                else:
+                    self._found.files += 1
                     self._check_file(list(of_file), size)
-                elif not may_lack_files:
-                    self._found.findings.append(Finding(path, None, "is missing"))
-        if not self._found.findings:
-            self._note_unlisted(sizes)
+        return [file for path, size in sizes.items() if (file := data_file(path, size))]
 
-    def _note_unlisted(self, names: Iterable[str]) -> None:
-        if unlisted := [name for name in names if name.endswith(".log")]:
+    def _note_absent(self, parts: list[Part]) -> None:
+        self._absent[parts[0].path] = [
+            _Times(part.is_write, part.info.min_ts, part.info.max_ts) for part in parts
+        ]
+
+    def _report_absent(self, times: LogRange) -> None:
+        """Report the missing files, except those that a truncation removed before their `.meta`."""
+        for path, parts in self._absent.items():
+            needed = [
+                part
+                for part in parts
+                if not times.is_truncated
+                or part.max_ts >= (times.start_ts if part.is_write else self._first_needed)
+            ]
+            if needed:
+                self._found.files += 1
+                self._add(path, "is missing", min(part.min_ts for part in needed))
+
+    def _check_unlisted(self, files: list[DataFile], times: LogRange) -> None:
+        """Report the files that have commits, or values of commits, that no listed file has."""
+        log = LogBackup(self._storage, self._backup_dir, self._keys)
+        # Damage to the listed files is reported already.
+        check = log.salvaging(LogSalvage()).damage_check(self._work_dir)
+        bounds = Bounds(times.start_ts + 1, times.end_ts, b"", AFTER_ALL_KEYS)
+        older = replace(bounds, min_ts=self._first_needed)
+        harmless = len(files)
+        for unlisted in log.unlisted.examine(filter(older.of_file, files)):
+            lost = list(check.missing([unlisted], bounds))
+            if not lost:
+                values = check.missing([unlisted], older, is_write=False)
+                lost = [each for each in values if self._is_committed(log, each)]
+            if lost:
+                first = min(lost, key=lambda each: each.ts)
+                self._add(first.path, f"{first.what}; a .meta file may be lost", first.ts)
+                harmless -= 1
+        if harmless:
             self._found.notices.append(
-                f"data files that no metadata lists were ignored ({len(unlisted):,}, such as "
-                f"{min(unlisted)}); a running or interrupted flush leaves such files, but so does "
-                "the loss of a .meta file"
+                f"data files that no metadata lists, but that no time in the range needs, were "
+                f"ignored ({harmless:,}); a running or interrupted flush leaves such files"
             )
+
+    def _is_committed(self, log: LogBackup, values: Missing) -> bool:
+        """Return whether a commit needs a value among keys for which an unlisted file has some."""
+        salvage, keys, times = LogSalvage(), values.keys, log.range
+        after_ts = max(times.start_ts, values.ts)
+        view = log.salvaging(salvage)
+        for _ in view.versions(
+            after_ts, times.end_ts, keys.start_key, keys.end_key, self._work_dir
+        ):
+            pass
+        return salvage.has_spare_values
 
     def _check_file(self, parts: list[Part], size: int) -> None:
         path, recorded, found = parts[0].path, parts[0].file_size, self._found
+        min_ts = min(part.info.min_ts for part in parts)
         if recorded and size != recorded:
-            found.findings.append(Finding(path, None, f"has {size} bytes, not {recorded}"))
+            self._add(path, f"has {size} bytes, not {recorded}", min_ts)
             return
         if not self._reads(path):
             return
@@ -135,9 +233,13 @@ class LogChecker:
                 if self._deep:
                     _check_records(part, records)
         except DamagedLogError as e:
-            found.findings.append(Finding(path, None, e.what))
+            if self._storage.stat(self._backup_dir.object_name(path)) is None:
+                found.files, found.files_read = found.files - 1, found.files_read - 1
+                self._note_absent(parts)
+            else:
+                self._add(path, e.what, min_ts)
         except CorruptionError as e:
-            self._report(path, e)
+            self._report(path, e, min_ts)
 
     def _check_values(self, times: LogRange) -> None:
         """Read all versions, one table at a time, which limits the size of temporary files."""
@@ -150,9 +252,13 @@ class LogChecker:
             except CorruptionError as e:
                 self._report(LOG_DATA_FOLDER, e)
 
-    def _report(self, name: str, error: CorruptionError) -> None:
+    def _report(self, name: str, error: CorruptionError, min_ts: int = 0) -> None:
         what = str(error).removeprefix(f"{self._backup_dir.where}: ").removeprefix(f"{name}: ")
+        self._add(name, what, min_ts)
+
+    def _add(self, name: str, what: str, min_ts: int) -> None:
         self._found.findings.append(Finding(name, None, what))
+        self._damaged_from = min(self._damaged_from, min_ts)
 
 
 def _check_records(part: Part, records: Records) -> None:

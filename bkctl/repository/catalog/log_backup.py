@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -32,6 +33,12 @@ class LogRange(Struct, frozen=True):
 
     start_ts: int
     end_ts: int
+    is_truncated: bool = False
+
+    def describe(self) -> str:
+        """Return the range for a message."""
+        why = " (br log truncate removed the earlier part)" if self.is_truncated else ""
+        return f"{_time(self.start_ts)} to {_time(self.end_ts)}{why}"
 
 
 def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict[str, int]:
@@ -41,19 +48,39 @@ def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict
     return {info.name.removeprefix(prefix): info.size for info in listed}
 
 
-def read_log_range(storage: Storage, backup_dir: BackupDir, task_start_ts: int) -> LogRange:
+def read_log_range(
+    storage: Storage, backup_dir: BackupDir, task_start_ts: int, truncated_to: int = 0
+) -> LogRange:
     """Read the time range to which `br restore point` can restore from a br log backup.
 
-    `task_start_ts` is the timestamp at which the log backup task started. Raise CorruptionError if
-    a file is corrupt, and StorageError if the storage fails.
+    `task_start_ts` is the timestamp at which the log backup task started, and `truncated_to` the
+    truncation point of its migrations. Raise CorruptionError if a file is corrupt or the log has no
+    such range, and StorageError if the storage fails.
     """
-    start_ts = max(task_start_ts, _read_truncation(backup_dir))
-    checkpoints = (
+    start_ts = max(task_start_ts, truncated_to, read_truncation(backup_dir))
+    checkpoints = [
         _read_checkpoint(backup_dir, name)
         for name in list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
         if name.endswith(".ts")
-    )
-    return LogRange(start_ts, max([start_ts, *checkpoints]))
+    ]
+    # A task has written nothing before its first flush.
+    if not checkpoints and storage.list_folders(backup_dir.object_name(LOG_DATA_FOLDER)):
+        raise CorruptionError(
+            f"{backup_dir.where}: the log backup has no checkpoint in {CHECKPOINT_FOLDER}, so it "
+            "is not known to be complete up to any time; the file is lost, unless the task or a "
+            "copy has just begun"
+        )
+    end_ts = max([task_start_ts, *checkpoints])
+    if start_ts > end_ts:
+        raise CorruptionError(
+            f"{backup_dir.where}: br log truncate removed the log before {_time(start_ts)}, which "
+            f"is after its checkpoint {_time(end_ts)}, so it covers no time"
+        )
+    return LogRange(start_ts, end_ts, is_truncated=start_ts > task_start_ts)
+
+
+def _time(ts: int) -> str:
+    return f"{ts} ({format_ts(ts)})"
 
 
 def _read_small(backup_dir: BackupDir, name: str) -> bytes:
@@ -71,7 +98,8 @@ def _read_checkpoint(backup_dir: BackupDir, name: str) -> int:
     return int.from_bytes(data, "little")
 
 
-def _read_truncation(backup_dir: BackupDir) -> int:
+def read_truncation(backup_dir: BackupDir) -> int:
+    """Return the timestamp before which `br log truncate` removed the log, or 0."""
     try:
         text = _read_small(backup_dir, LOG_TRUNCATION_NAME).strip()
     except NotFoundError:

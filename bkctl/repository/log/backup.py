@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import copy
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 
+from msgspec.structs import astuple, replace
+
 from bkctl.codec.memcomparable import encode
-from bkctl.codec.tso import format_ts
-from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.codec.tso import compose, format_ts
+from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
-from bkctl.repository.catalog.log_backup import LogRange, read_log_range
+from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
+from bkctl.repository.log.damage import Bounds, DamageCheck, LogSalvage
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.repository.log.metadata import list_metadata, read_migrations
+from bkctl.repository.log.metadata import Part, list_metadata, read_migrations
 from bkctl.repository.log.part_index import PartIndex
-from bkctl.repository.log.part_reader import PartReader
+from bkctl.repository.log.part_reader import DamagedLogError, PartReader
 from bkctl.repository.log.sorting import sort_batches
+from bkctl.repository.log.unlisted import UnlistedFiles
 from bkctl.repository.log.versions import LogVersion, join_values, sortable
 from bkctl.storage.base import Storage
 
 # Longer than any key that TiKV accepts.
-_AFTER_ALL_KEYS = b"\xff" * (1 << 14)
+AFTER_ALL_KEYS = b"\xff" * (1 << 14)
+_DAY = compose(86_400_000)
 
 
 class LogBackup:
@@ -44,13 +51,32 @@ class LogBackup:
                 "does not support; use br restore point"
             )
         self.cluster_id = meta.cluster_id
-        start_ts = max(meta.start_version, migrations.truncated_to)
-        self.range: LogRange = read_log_range(storage, backup_dir, start_ts)
+        self.range = read_log_range(
+            storage, backup_dir, meta.start_version, migrations.truncated_to
+        )
+        self.salvage: LogSalvage | None = None
 
     @cached_property
     def _index(self) -> PartIndex:
         # Listed after the checkpoint was read, so a running task cannot leave a gap before it.
-        return PartIndex(self._backup_dir, list_metadata(self._storage, self._backup_dir))
+        index = PartIndex(self._backup_dir, list_metadata(self._storage, self._backup_dir))
+        if read_truncation(self._backup_dir) > self.range.start_ts:
+            raise StorageError(f"{self.where}: br log truncate has just run; repeat the command")
+        return index
+
+    @cached_property
+    def unlisted(self) -> UnlistedFiles:
+        """The data files that no metadata lists."""
+        storage, backup_dir, index = self._storage, self._backup_dir, self._index
+        return UnlistedFiles(
+            storage, backup_dir, index, lambda: index.add(list_metadata(storage, backup_dir))
+        )
+
+    def salvaging(self, salvage: LogSalvage) -> LogBackup:
+        """Return a view of the log whose reads pass over damage, and record it in `salvage`."""
+        view = copy(self)
+        view.salvage, view._index, view.unlisted = salvage, self._index, self.unlisted
+        return view
 
     def check_covers(self, after_ts: int, through_ts: int) -> None:
         """Raise UsageError unless the log has all commits in (`after_ts`, `through_ts`]."""
@@ -59,7 +85,7 @@ class LogBackup:
             if not first <= ts <= last:
                 raise UsageError(
                     f"{self.where}: the log backup does not reach {'back ' if ts < first else ''}"
-                    f"to {_time(ts)}; it covers {_time(first)} to {_time(last)}"
+                    f"to {_time(ts)}; it covers {self.range.describe()}"
                 )
 
     def is_of_cluster(self, cluster_id: int) -> bool:
@@ -75,11 +101,13 @@ class LogBackup:
             )
 
     def has_keys(self, after_ts: int, through_ts: int, start_key: bytes, end_key: bytes) -> bool:
-        """Return False if the metadata alone shows that `versions` would yield nothing."""
-        start, end = _encoded(start_key, end_key)
+        """Return False if the metadata shows that `versions` would yield nothing."""
+        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        check = self.damage_check()
         try:
-            parts = self._index.select(after_ts + 1, through_ts, start, end, is_write=True)
-            return next(parts, None) is not None
+            return next(self._writes(check, bounds), None) is not None
+        except DamagedBackupError:
+            raise
         except CorruptionError as e:
             raise DamagedBackupError(str(e)) from None
 
@@ -100,28 +128,50 @@ class LogBackup:
         self.check_covers(after_ts, through_ts)
         if after_ts >= through_ts:
             return
-        entries = self._entries(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        check = self.damage_check(work_dir)
+        # A transaction cannot stay open for longer than a day.
+        since = max(0, after_ts - _DAY)
+        on_missing = check.value_finder(lambda: self.unlisted.between(since, through_ts), bounds)
         try:
-            yield from join_values(sort_batches(entries, work_dir))
+            yield from join_values(sort_batches(self._entries(check, bounds), work_dir), on_missing)
         except DamagedBackupError:
             raise
         except CorruptionError as e:
             what = str(e).removeprefix(f"{self.where}: ")
-            raise DamagedBackupError(f"{self.where}: the log backup is corrupt: {what}") from None
+            raise DamagedLogError(f"{self.where}: the log backup is corrupt: {what}") from None
 
-    def _entries(self, min_ts: int, max_ts: int, start: bytes, end: bytes) -> Iterator[list[bytes]]:
+    def damage_check(self, work_dir: Path | None = None) -> DamageCheck:
+        """Return what compares the unlisted files with the listed ones."""
+
+        def listed(bounds: Bounds, is_write: bool) -> Iterator[list[bytes]]:
+            reader = PartReader(self._backup_dir, self._keys)
+            return bounds.entries(reader, self._parts(check, bounds, is_write=is_write))
+
+        reader = PartReader(self._backup_dir, self._keys)
+        check = DamageCheck(self.where, reader, listed, self.salvage, work_dir)
+        return check
+
+    def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[Part]:
+        return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
+
+    def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[Part]:
+        check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts))
+        unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
+        recovered = list(check.recovered(unlisted, bounds))
+        return chain(recovered, self._parts(check, bounds, is_write=True))
+
+    def _entries(self, check: DamageCheck, bounds: Bounds) -> Iterator[list[bytes]]:
         reader = PartReader(self._backup_dir, self._keys)
         # A long value is logged under its start timestamp, which can be before the time range.
         min_start_ts = None
-        writes = self._index.select(min_ts, max_ts, start, end, is_write=True)
-        for part, records in reader.read(writes):
+        for part, records in reader.read(self._writes(check, bounds)):
             oldest = part.info.min_start_ts
             min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
-            yield sortable(records, min_ts, max_ts, start, end, is_write=True)
+            yield sortable(records, *astuple(bounds), is_write=True)
         if min_start_ts is not None:
-            values = self._index.select(min_start_ts, max_ts, start, end, is_write=False)
-            for _, records in reader.read(values):
-                yield sortable(records, min_start_ts, max_ts, start, end, is_write=False)
+            older = replace(bounds, min_ts=min_start_ts)
+            yield from older.entries(reader, self._parts(check, older, is_write=False))
 
 
 def open_log(storage: Storage, keys: LogKeys = NO_LOG_KEYS) -> LogBackup:
@@ -157,7 +207,7 @@ def read_log_meta(backup_dir: BackupDir) -> BackupMeta:
 
 
 def _encoded(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
-    return encode(start_key), encode(end_key) if end_key else _AFTER_ALL_KEYS
+    return encode(start_key), encode(end_key) if end_key else AFTER_ALL_KEYS
 
 
 def _time(ts: int) -> str:

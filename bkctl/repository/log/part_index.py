@@ -11,11 +11,10 @@ import contextlib
 import re
 import sqlite3
 import weakref
-from collections.abc import Iterator
-from functools import partial
+from collections.abc import Iterable, Iterator
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
-from bkctl.errors import StorageError
+from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.log.metadata import Part, read_parts
@@ -33,6 +32,7 @@ _SCHEMA = """
     PRAGMA cache_size = -8192;
     CREATE TABLE parts (prefix, is_write, min_ts, max_ts, first, last, path, file_size, info);
     CREATE INDEX by_table ON parts (prefix, is_write, max_ts);
+    CREATE TABLE files (path PRIMARY KEY, size, is_encrypted) WITHOUT ROWID;
 """
 _SELECT = """
     SELECT path, file_size, info FROM parts
@@ -47,12 +47,37 @@ class PartIndex:
 
     def __init__(self, backup_dir: BackupDir, names: list[str]) -> None:
         self._backup_dir = backup_dir
-        self._unread = {name: _times_of(name) for name in names}
-        self._read_times = (1, 0)
+        self._unread: dict[str, tuple[int, int]] = {}
+        self._read_names: set[str] = set()
+        self._corrupt: dict[str, CorruptionError] = {}
+        self.add(names)
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
         with _index_errors():
             self._db.executescript(_SCHEMA)
+
+    def add(self, names: Iterable[str]) -> None:
+        """Include the `.meta` files `names`, which may be known already."""
+        self._unread |= {name: times_of(name) for name in names if name not in self._read_names}
+        self._read_times = (MAX_TS, 0)
+
+    def corrupt(self, min_ts: int, max_ts: int) -> list[CorruptionError]:
+        """Return the errors of the `.meta` files of these times, whose parts `select` omits."""
+        self.load(min_ts, max_ts)
+        times = ((error, *times_of(name)) for name, error in self._corrupt.items())
+        return [error for error, low, high in times if low <= max_ts and high >= min_ts]
+
+    def has_file(self, path: str) -> bool:
+        """Return whether the `.meta` files that are loaded so far name a data file."""
+        with _index_errors():
+            return bool(self._db.execute("SELECT 1 FROM files WHERE path = ?", (path,)).fetchall())
+
+    def files_named(self, stem: str) -> list[tuple[str, int, bool]]:
+        """Return the path, size and encryption of the loaded files that start with `stem`."""
+        with _index_errors():
+            query = "SELECT * FROM files WHERE path BETWEEN ? AND ?"
+            found = self._db.execute(query, (stem, stem + "~"))
+            return [(path, int(size), bool(is_encrypted)) for path, size, is_encrypted in found]
 
     def select(
         self, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
@@ -62,7 +87,7 @@ class PartIndex:
         `start` and `end` are encoded keys, and `end` is exclusive. Both times are inclusive.
         """
         with _index_errors():
-            self._read(min_ts, max_ts)
+            self.load(min_ts, max_ts)
             bounds = {
                 "first_prefix": start[:_TABLE_PREFIX],
                 "last_prefix": end[:_TABLE_PREFIX],
@@ -75,7 +100,8 @@ class PartIndex:
             for path, file_size, info in self._db.execute(_SELECT, bounds):
                 yield Part(path, int(file_size), DataFileInfo.FromString(info))
 
-    def _read(self, min_ts: int, max_ts: int) -> None:
+    def load(self, min_ts: int, max_ts: int) -> None:
+        """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`."""
         if self._read_times[0] <= min_ts and max_ts <= self._read_times[1]:
             return
         names = [
@@ -83,16 +109,34 @@ class PartIndex:
         ]
         for first in range(0, len(names), _FILES_AT_A_TIME):
             batch = names[first : first + _FILES_AT_A_TIME]
-            listed = map_concurrently(partial(read_parts, self._backup_dir), batch)
+            listed = map_concurrently(self._parts_in, batch)
             rows = (_row(part) for parts in listed for part in parts if part.adds_versions)
-            with self._db:
+            files = {
+                part.path: (part.path, str(part.file_size), bool(part.info.encryption.iv))
+                for parts in listed
+                for part in parts
+            }
+            with _index_errors(), self._db:
                 self._db.executemany("INSERT INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+                self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files.values())
             for name in batch:
                 del self._unread[name]
+            self._read_names.update(batch)
+        low, high = self._read_times
+        if min_ts <= high and low <= max_ts:
+            min_ts, max_ts = min(min_ts, low), max(max_ts, high)
         self._read_times = (min_ts, max_ts)
 
+    def _parts_in(self, name: str) -> list[Part]:
+        try:
+            return read_parts(self._backup_dir, name)
+        except CorruptionError as e:
+            self._corrupt[name] = e
+            return []
 
-def _times_of(name: str) -> tuple[int, int]:
+
+def times_of(name: str) -> tuple[int, int]:
+    """Return the bounds of the timestamps that the name of a `.meta` file gives."""
     match = _TIMES_IN_NAME.search(name)
     return (0, MAX_TS) if match is None else (int(match[1], 16), int(match[2], 16))
 

@@ -170,7 +170,7 @@ def _checked_records(part: Part, read: Callable[[int], bytes]) -> Iterator[Recor
     while size <= info.length and (chunk := read(max(_CHUNK, len(rest)))):
         digest.update(chunk)
         size += len(chunk)
-        records, rest = _split(rest + chunk)
+        records, rest = split_records(rest + chunk)
         count += len(records)
         yield records
     if size != info.length:
@@ -181,7 +181,7 @@ def _checked_records(part: Part, read: Callable[[int], bytes]) -> Iterator[Recor
         raise CorruptionError(f"it has {count} whole records, not {info.number_of_entries}")
 
 
-def _split(data: bytes) -> tuple[Records, bytes]:
+def split_records(data: bytes) -> tuple[Records, bytes]:
     """Return the whole records at the start of `data`, and the bytes after them."""
     records: Records = []
     length_at, at, size = _LENGTH.unpack_from, 0, len(data)

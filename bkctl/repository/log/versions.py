@@ -11,13 +11,13 @@ A transaction starts before it commits, so a long value comes before its write r
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import BkctlError, CorruptionError, UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK, parse_write
 from bkctl.repository.log.part_reader import Records
@@ -27,6 +27,9 @@ _LENGTH = struct.Struct(">I")
 _TS = struct.Struct(">Q")
 # No long value is empty.
 _AMBIGUOUS = b""
+
+OnMissing = Callable[[bytes, int], bytes | None]
+"""Returns a missing value by its raw key and start timestamp, or None to skip the version."""
 
 
 class LogVersion(Struct, frozen=True, gc=False):
@@ -63,11 +66,13 @@ def sortable(
     ]
 
 
-def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
+def join_values(
+    batches: Iterable[list[bytes]], on_missing: OnMissing | None = None
+) -> Iterator[LogVersion]:
     """Yield the versions in the sorted results of `sortable`, without duplicates and rollbacks.
 
-    Raise CorruptionError if a record is invalid or a value is missing, and UsageError if a
-    transaction has logged different values for one key.
+    Raise CorruptionError if a record is invalid or, without `on_missing`, a value is missing. Raise
+    UsageError if a transaction has logged different values for one key.
     """
     length_of, ts_at = _LENGTH.unpack, _TS.unpack_from
     encoded_key, raw_key, last_ts = b"", b"", -1
@@ -79,8 +84,7 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
             key_size = length_of(entry[-4:])[0]
             if (key := entry[:key_size]) != encoded_key:
                 encoded_key, raw_key, last_ts = key, decode(key), -1
-                if long_values:
-                    long_values = {}
+                long_values.clear()
             ts, at = ts_at(entry, key_size)[0], key_size + TS_SIZE
             if not entry[at]:
                 long_value = entry[at + 1 : -4]
@@ -107,15 +111,25 @@ def join_values(batches: Iterable[list[bytes]]) -> Iterator[LogVersion]:
                     head_size, head_ts = record.short_value_at - 1, record.start_ts
                     head = entry[at : at + head_size]
                 elif not (value := long_values.pop(record.start_ts, None)):
-                    raise _value_error(raw_key, ts, is_ambiguous=value == _AMBIGUOUS)
+                    value = _spare(raw_key, ts, record.start_ts, value, on_missing)
+                    if value is None:
+                        continue
             yield LogVersion(raw_key, ts, record.start_ts, record.write_type, value)
 
 
-def _value_error(raw_key: bytes, commit_ts: int, *, is_ambiguous: bool) -> BkctlError:
+def _spare(
+    raw_key: bytes,
+    commit_ts: int,
+    start_ts: int,
+    logged: bytes | None,
+    on_missing: OnMissing | None,
+) -> bytes | None:
+    if logged is None and on_missing is not None:
+        return on_missing(raw_key, start_ts)
     key, time = raw_key.hex().upper(), f"{commit_ts} ({format_ts(commit_ts)})"
-    if not is_ambiguous:
-        return CorruptionError(f"the value of key {key}, committed at {time}, is missing")
-    return UsageError(
+    if logged is None:
+        raise CorruptionError(f"the value of key {key}, committed at {time}, is missing")
+    raise UsageError(
         f"cannot read key {key} from the log backup: the bulk DML that committed at {time} wrote "
         "it twice, and the log does not say which value is the last. Use a later backup as the base"
     )

@@ -39,11 +39,14 @@ def test_only_the_deep_level_needs_the_key(tmp_path):
     assert codes(tmp_path) == [0, 5, 2]
 
 
-def test_the_range_and_unlisted_files_are_reported(tmp_path):
-    (one_row(tmp_path) / "v1/backupmeta/1-0.meta").unlink()
-    found = bkctl("verify", "--log", tmp_path, "--json").document
+def test_the_range_ends_before_the_first_damage(tmp_path):
+    found = bkctl("verify", "--log", one_row(tmp_path), "--json").document
     assert (found["start_ts"], found["end_ts"]) == (10, 20)
-    assert "no metadata lists" in found["notices"][1]
+    (tmp_path / "v1/backupmeta/1-0.meta").unlink()
+    assert codes(tmp_path) == [5, 5, 5]
+    found = bkctl("verify", "--log", tmp_path, "--json").document
+    assert (found["start_ts"], found["end_ts"]) == (10, 11)
+    assert "can be restored" not in str(found)
 
 
 def test_the_command_line_chooses_between_configured_locations(tmp_path):
