@@ -50,7 +50,7 @@ class LogBackup:
                 f"{self.where}: cannot read the log backup: {migrations.unsupported}, which bkctl "
                 "does not support; use br restore point"
             )
-        self.cluster_id = meta.cluster_id
+        self.cluster_id, self.task_start_ts = meta.cluster_id, meta.start_version
         self.range = read_log_range(
             storage, backup_dir, meta.start_version, migrations.truncated_to
         )
