@@ -24,6 +24,7 @@ from bkctl import __version__, build_commit
 from bkctl.commands.framework.config_file import value_origin, warn_about_misspelled_variables
 from bkctl.commands.framework.help import argument_metavar, write_help
 from bkctl.commands.framework.option_groups import flattened
+from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.errors import BkctlError
@@ -240,16 +241,20 @@ class BkctlCommand(TyperCommand):
         warn_about_misspelled_variables(self)
         try:
             if self.name not in WATCHED:
-                return super().invoke(ctx)
+                return self._check_and_invoke(ctx)
             from bkctl.commands.runtime.command_reporting import reporting_outcome
 
             with reporting_outcome(ctx):
-                return super().invoke(ctx)
+                return self._check_and_invoke(ctx)
         except BaseException as e:
             quiet.end(went_well=exit_code_of(e) == 0)
             raise
         finally:
             quiet.end(went_well=True)
+
+    def _check_and_invoke(self, ctx: Any) -> Any:
+        check_repeated_options(self, ctx.meta["bkctl.args"])
+        return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments that follow the command name."""
@@ -259,8 +264,10 @@ class BkctlCommand(TyperCommand):
         redaction.use("--redact" in args or bool(os.environ.get("BKCTL_REDACT")))
         log_file = _peek_option(args, "--log-file", "BKCTL_LOG_FILE")
         bare_options = getattr(sys.modules[_MODULES[self.name or ""]], "BARE_OPTIONS", {})
+        args = _with_implied_values(args, bare_options)
+        ctx.meta["bkctl.args"] = tuple(args)
         try:
-            return super().parse_args(ctx, _with_implied_values(args, bare_options))
+            return super().parse_args(ctx, args)
         except typer.BadParameter as e:
             name = e.param.name if e.param is not None else None
             if name and e.message and (origin := value_origin(ctx, name)):
@@ -294,12 +301,7 @@ def _peek_option(args: list[str], option: str, variable: str) -> str:
 
     Return an empty string if neither sets it.
     """
-    option_value = os.environ.get(variable, "")
-    for position, arg in enumerate(args):
-        name, _, value = arg.partition("=")
-        if name == option:
-            option_value = value or "".join(args[position + 1 : position + 2])
-    return option_value
+    return [os.environ.get(variable, ""), *values_of(option, args)][-1]
 
 
 @contextlib.contextmanager

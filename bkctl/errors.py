@@ -31,6 +31,9 @@ class UsageError(BkctlError):
 class GcPassedError(UsageError):
     """GC may have removed versions that a read at the end timestamp needs."""
 
+    safe_point: int | None = None
+    """The GC safe point, if a read that starts there is possible."""
+
 
 def missing_library(feature: str, *requirements: str) -> UsageError:
     """Return a UsageError saying that `feature` needs an optional library that is not installed.

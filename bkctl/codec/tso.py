@@ -22,11 +22,14 @@ _MAX_DIGITS = 40
 
 _INTEGER = re.compile(r"[0-9]+")
 _AGO = re.compile(r"-([0-9].*[a-z])", re.IGNORECASE)
-_ZONE = r"(?: ?(Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?"
-_TIME = re.compile(
-    r"(\d{4})-(\d\d)-(\d\d)(?:[T ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?" + _ZONE + ")?",
-    re.ASCII | re.IGNORECASE,
-)
+# Go writes the zone's abbreviation after its offset.
+_ZONE = r"(?: ?(Z|UTC|GMT|[+-]\d\d(?::?\d\d)?)(?:(?<=\d{4}) (?:[A-Z]{3,5}|[+-]\d+))?)?"
+_CLOCK = r"(\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?" + _ZONE
+_TIME = re.compile(rf"(\d{{4}})[-/](\d\d)[-/](\d\d)(?:[T -]{_CLOCK})?", re.ASCII | re.IGNORECASE)
+# The times in mysql.tidb, such as the GC safe point.
+_COMPACT_TIME = re.compile(rf"(\d{{4}})(\d\d)(\d\d)-{_CLOCK}", re.ASCII)
+# A time as it is in a line of TiDB's log or slow query log.
+_LOGGED = re.compile(r"\[(.*)\]|(?:# )?Time: (.*)")
 # The default name of a backup: its end time and its kind.
 _NAME = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)(?:\.(\d+))?(Z)(?:-[a-z-]+)?", re.ASCII)
 # The plausible Unix times in seconds (2015 to 2100), and the unit by the number of extra digits.
@@ -42,6 +45,14 @@ _FORMS = (
     "specify a TSO integer, a time like 2026-11-23T10:15:00Z, now, or a relative time like "
     "-15m (s, m, h, d, w)"
 )
+
+
+class EndOfMillisecond(int):
+    """The last TSO of a millisecond that a user wrote as the end of a time range."""
+
+
+class BeforeMillisecond(int):
+    """The last TSO before a millisecond that a user wrote as the start of a time range."""
 
 
 def compose(physical_ms: int, logical: int = 0) -> int:
@@ -71,6 +82,18 @@ def logical(ts: int) -> int:
     return ts & _MAX_LOGICAL
 
 
+def end_of_millisecond(ts: int) -> int:
+    """Return the last TSO that has the same physical part."""
+    return ts | _MAX_LOGICAL
+
+
+def fit_end(end_ts: int, source_end: int) -> int:
+    """Return the end of a time range, or the source's end if that is the millisecond written."""
+    if isinstance(end_ts, EndOfMillisecond) and end_ts == end_of_millisecond(source_end):
+        return source_end
+    return int(end_ts)
+
+
 def to_datetime(ts: int) -> datetime:
     """Return a TSO's physical time as a timezone-aware datetime in UTC."""
     naive = _EPOCH + timedelta(milliseconds=physical_ms(ts))
@@ -90,6 +113,12 @@ def is_relative_timestamp(text: str) -> bool:
     return text.lower() == "now" or _parse_relative_ms(text) is not None
 
 
+def names_millisecond(text: str) -> bool:
+    """Return whether a timestamp is a time with a fraction of a second, as bkctl prints them."""
+    moment = _match_time(text.strip())
+    return moment is not None and moment[7] is not None
+
+
 def is_in_future(ts: int, now: float) -> bool:
     """Return whether a TSO is more than five minutes in the future.
 
@@ -101,10 +130,10 @@ def is_in_future(ts: int, now: float) -> bool:
 def parse_timestamp(text: str, *, now_ms: int | None = None) -> int:
     """Parse a timestamp that a user wrote, and return it as a TSO.
 
-    The accepted forms are a TSO (decimal, 0 to 2^64-1), a time with a zone (RFC 3339, or br's
-    `2026-12-20 10:00:00 +08:00`), `now`, a relative time such as `-15m` or `-1d12h`, and a default
-    backup name, which contains the backup's end time. A time is truncated to the millisecond and
-    has a logical part of 0. `now_ms` overrides the clock.
+    The accepted forms are a TSO (decimal, 0 to 2^64-1), a time with a zone (RFC 3339, br's
+    `2026-12-20 10:00:00 +08:00`, or as in TiDB's logs), `now`, a relative time such as `-15m` or
+    `-1d12h`, and a default backup name, which contains the backup's end time. A time is truncated
+    to the millisecond and has a logical part of 0. `now_ms` overrides the clock.
 
     Raises UsageError for any other text, and for a number that looks like a Unix time, because as a
     TSO it would be older than any data.
@@ -120,9 +149,15 @@ def parse_timestamp(text: str, *, now_ms: int | None = None) -> int:
                 f"the relative time {_quote_input(text)} is before 1970; specify a shorter duration"
             )
         return compose(target_ms)
-    if moment := _TIME.fullmatch(text) or _NAME.fullmatch(text):
+    if moment := _match_time(text):
         return _parse_time(text, moment)
     raise UsageError(f"{_quote_input(text)} is not a valid timestamp; {_FORMS}")
+
+
+def _match_time(text: str) -> re.Match[str] | None:
+    if logged := _LOGGED.fullmatch(text):
+        text = logged[1] or logged[2] or ""
+    return _TIME.fullmatch(text) or _COMPACT_TIME.fullmatch(text) or _NAME.fullmatch(text)
 
 
 def _clock(now_ms: int | None) -> int:

@@ -153,3 +153,27 @@ def test_any_text_yields_a_tso_or_a_usage_error(text: str) -> None:
 def test_a_clock_beyond_the_range_of_a_tso_is_refused() -> None:
     with pytest.raises(UsageError):
         parse_timestamp("now", now_ms=1 << 60)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "2026/12/26 17:25:32.123 +08:00",
+        "[2026/12/26 17:25:32.123 +08:00]",
+        "# Time: 2026-12-26T17:25:32.123999999+08:00",
+        "2026-12-26-17:25:32.123456 +0800",
+        "2026-12-26 17:25:32.123 +0800 CST",
+        "20261226-17:25:32.123 +0800",
+    ],
+)
+def test_times_as_tidb_writes_them(text: str) -> None:
+    assert format_ts(parse_timestamp(text)) == "2026-12-26T09:25:32.123Z"
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["[]", "[5]", "[2026/12/26 17:25:32 +08:00", "2026/12/26 17:25:32", "2026/12/26 17:25 CST"],
+)
+def test_incomplete_log_times_are_refused(text: str) -> None:
+    with pytest.raises(UsageError):
+        parse_timestamp(text)

@@ -12,7 +12,14 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from bkctl.codec.tso import is_relative_timestamp, parse_timestamp
+from bkctl.codec.tso import (
+    BeforeMillisecond,
+    EndOfMillisecond,
+    end_of_millisecond,
+    is_relative_timestamp,
+    names_millisecond,
+    parse_timestamp,
+)
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
@@ -64,6 +71,18 @@ def parse_ts(text: str) -> int:
     except UsageError as e:
         raise typer.BadParameter(str(e)) from None
     return FromClock(ts) if is_relative_timestamp(text) else ts
+
+
+def parse_start_ts(text: str) -> int:
+    """Parse an exclusive lower bound. A time with milliseconds includes the commits shown at it."""
+    ts = parse_ts(text)
+    return BeforeMillisecond(ts - 1) if ts and names_millisecond(text) else ts
+
+
+def parse_end_ts(text: str) -> int:
+    """Parse an inclusive upper bound. A time with milliseconds includes the commits shown at it."""
+    ts = parse_ts(text)
+    return EndOfMillisecond(end_of_millisecond(ts)) if names_millisecond(text) else ts
 
 
 WorkDir = Annotated[

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import structs
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
-from bkctl.codec.tso import format_ts
+from bkctl.codec.tso import BeforeMillisecond, compose, end_of_millisecond, fit_end, format_ts
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import region_map_loader
@@ -21,6 +22,7 @@ from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.errors import GcPassedError, UsageError
+from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.repository.log.backup import LogBackup
+
+# TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
+_LONGEST_TRANSACTION = compose(24 * 3600 * 1000)
 
 
 class HistorySources(OptionGroup, frozen=True):
@@ -74,26 +79,64 @@ def open_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
     """Yield the history of (`start_ts`, `end_ts`] from the source that the options select.
 
     An `end_ts` of None means the newest time that the source has. Any other must not be before
-    `start_ts`.
+    `start_ts`. If the source starts later than a `TransactionStart`, so does the history.
     """
     sources = _without_overridden(sources)
-    opened: contextlib.AbstractContextManager[History]
+    with contextlib.ExitStack() as stack:
+        first, remedy = start_ts, "specify a repository with an older backup that the log continues"
+        while True:
+            try:
+                history = stack.enter_context(_open_source(sources, first, end_ts))
+                break
+            except GcPassedError as e:
+                if e.safe_point is None or e.safe_point > _latest_start(start_ts, end_ts):
+                    raise
+                first = e.safe_point
+                remedy = "that is the GC safe point, so read a log backup with --storage and --log"
+                if isinstance(start_ts, TransactionStart):
+                    notify(
+                        Routine(
+                            f"looking for the commit after the GC safe point {format_ts(first)}"
+                        )
+                    )
+        try:
+            yield history
+        except TransactionNotFoundError as e:
+            if not isinstance(start_ts, TransactionStart) or e.oldest >= history.start_ts:
+                raise
+            raise UsageError(
+                f"{e}. Transaction {e.oldest} may have been committed before the source starts at "
+                f"{format_ts(history.start_ts)}; {remedy}"
+            ) from None
+
+
+def _latest_start(start_ts: int, end_ts: int | None) -> int:
+    """Return the latest time at which a source can start, and still have what the user selected."""
+    latest = int(start_ts)
+    if isinstance(start_ts, TransactionStart):
+        latest += _LONGEST_TRANSACTION
+    elif isinstance(start_ts, BeforeMillisecond):
+        latest += 1
+    return latest if end_ts is None else min(latest, end_ts)
+
+
+def _open_source(
+    sources: HistorySources, start_ts: int, end_ts: int | None
+) -> contextlib.AbstractContextManager[History]:
+    if sources.backups.storage is not None and not sources.db:
+        read = _backup_history if sources.log.log_url is None else _log_history
+        return read(sources, start_ts, end_ts)
+    start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
     if sources.db:
         from bkctl.history.sources.stores import store_history
 
-        opened = store_history(_store_request(sources, end_ts), start_ts, end_ts, notify)
-    elif sources.backups.storage is not None:
-        read = _backup_history if sources.log.log_url is None else _log_history
-        opened = read(sources, start_ts, end_ts)
-    elif sources.pd is not None:
-        opened = _cluster_history(sources, start_ts, end_ts)
-    else:
-        raise UsageError(
-            "no source of changes: specify --pd (a running cluster), --db (TiKV data directories) "
-            "or --storage (backups, with --log for a log backup)"
-        )
-    with opened as history:
-        yield history
+        return store_history(_store_request(sources, end_ts), start_ts, end_ts, notify)
+    if sources.pd is not None:
+        return _cluster_history(sources, start_ts, end_ts)
+    raise UsageError(
+        "no source of changes: specify --pd (a running cluster), --db (TiKV data directories) "
+        "or --storage (backups, with --log for a log backup)"
+    )
 
 
 def _without_overridden(sources: HistorySources) -> HistorySources:
@@ -178,6 +221,8 @@ def _backup_history(
 ) -> Iterator[History]:
     from bkctl.history.sources.backups import backup_history
 
+    if isinstance(start_ts, BeforeMillisecond):  # a backup that is listed at that time is meant
+        start_ts = end_of_millisecond(start_ts + 1)
     cipher, store_id = sources.encryption.cipher(), sources.backups.store_id
     with (
         sources.backups.open(cipher) as storage,
@@ -191,19 +236,28 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
     """Yield the log's history, continued after its checkpoint by the cluster's if --pd is set."""
     from bkctl.history.sources.joined import JoinedHistory
     from bkctl.history.sources.log import log_history
+    from bkctl.repository.log.base import earliest_base_end
 
     cipher = sources.encryption.cipher()
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(sources.log.open())
         checkpoint, later = log.range.end_ts, None
+        latest, start_ts = _latest_start(start_ts, end_ts), int(start_ts)
+        if end_ts is not None:
+            end_ts = fit_end(end_ts, checkpoint) if sources.pd is None else int(end_ts)
         if sources.pd is not None and (end_ts is None or end_ts > checkpoint):
             later = stack.enter_context(_after_log(sources, log, max(start_ts, checkpoint), end_ts))
             if start_ts >= checkpoint:
                 yield later
                 return
             end_ts = checkpoint
+        storage = stack.enter_context(sources.backups.open(cipher))
+        if start_ts < latest:
+            first = earliest_base_end(storage, log, sources.backups.store_id)
+            if start_ts < first <= min(latest, checkpoint):
+                start_ts = first
         opened = log_history(
-            stack.enter_context(sources.backups.open(cipher)),
+            storage,
             log,
             start_ts,
             end_ts,

@@ -19,11 +19,13 @@ if TYPE_CHECKING:
 def check_safe_point(safe_point: int | None, start_ts: int) -> None:
     """Raise GcPassedError if GC may have removed versions that were current at `start_ts`."""
     if safe_point is not None and safe_point > start_ts:
-        raise GcPassedError(
+        error = GcPassedError(
             f"cannot read the changes since {format_ts(start_ts)}: the GC safe point is "
             f"{safe_point} ({format_ts(safe_point)}), so older versions may have been removed. "
             "Start at the safe point or later, or read a log backup with --storage and --log"
         )
+        error.safe_point = safe_point
+        raise error
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.repository.catalog.summary import BackupSummary
 
 
 def open_base(
@@ -30,14 +31,7 @@ def open_base(
     """
     try:
         catalog = read_catalog(storage)
-        usable = [
-            backup
-            for backup in catalog.backups
-            if backup.is_whole
-            and backup.facts.mode != "raw"
-            and log.is_of_cluster(backup.facts.cluster_id or 0)
-            and log.range.start_ts <= (backup.facts.end_ts or 0) <= ts
-        ]
+        usable = [each for each in _bases(catalog, log) if (each.facts.end_ts or 0) <= ts]
         if not usable:
             # This raises the more specific error if there is no backup at all before `ts`.
             newest = catalog.resolve(at=ts, store_id=store_id)[-1]
@@ -53,6 +47,24 @@ def open_base(
         return ChainReader(load_chain(storage, chain), cipher, passed_over)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
+
+
+def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:
+    """Return the end of the oldest backup that the log continues, or 0 if there is none."""
+    bases = _bases(read_catalog(storage), log)
+    ends = (each.facts.end_ts or 0 for each in bases if store_id is None or each.is_of(store_id))
+    return min(ends, default=0)
+
+
+def _bases(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
+    return [
+        backup
+        for backup in catalog.backups
+        if backup.is_whole
+        and backup.facts.mode != "raw"
+        and log.is_of_cluster(backup.facts.cluster_id or 0)
+        and log.range.start_ts <= (backup.facts.end_ts or 0)
+    ]
 
 
 def recovery_point(chain: ChainReader) -> int:

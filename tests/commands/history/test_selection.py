@@ -1,0 +1,82 @@
+"""Tests that the options select every transaction that they name."""
+
+import pytest
+
+from bkctl.codec.tso import compose, format_ts, physical_ms
+from tests.support.console import bkctl
+from tests.tidb.made import number, row_key, row_v2
+from tests.tidb.stores import opened
+
+
+def listed(*options):
+    outcome = bkctl("changes", *options, "--json")
+    assert outcome.code == 0, outcome.stderr
+    return outcome.document["transactions"]
+
+
+def ids(*options):
+    return [int(each["start_ts"]) for each in listed(*options)]
+
+
+@pytest.fixture(scope="module")
+def spaced(tmp_path_factory):
+    """Return a store, a whole second, and transactions that commit in four of its milliseconds."""
+    path = tmp_path_factory.mktemp("spaced") / "store"
+    store, tidb = opened(path)
+    with store:
+        table = tidb.create_table("test", "t")
+        second = (physical_ms(tidb.mark()) // 1000 + 2) * 1000
+        commits = [compose(second + n, logical) for n, logical in enumerate((7, 0, 3, 0))]
+        for handle, commit_ts in enumerate(commits):
+            key = row_key(table["id"], number(handle))
+            store.must_prewrite_put(key, row_v2({2: b"x"}), key, commit_ts - 2)
+            store.must_commit(key, commit_ts - 2, commit_ts)
+    return ("--db", path), compose(second), [each - 2 for each in commits]
+
+
+def test_printed_times_select_their_transactions_at_both_bounds(spaced):
+    db, second, txns = spaced
+    times = [each["time"] for each in listed(*db, "--start-ts", second)]
+    for first in range(4):
+        for last in range(first, 4):
+            bounds = "--start-ts", times[first], "--end-ts", times[last]
+            assert ids(*db, *bounds) == txns[first : last + 1]
+
+
+def test_tsos_and_whole_seconds_divide_time_without_overlap(spaced):
+    db, second, txns = spaced
+    whole = format_ts(second).replace(".000", "")
+    assert ids(*db, "--start-ts", second - 9, "--end-ts", whole) == []
+    assert ids(*db, "--start-ts", whole) == txns
+    assert ids(*db, "--start-ts", txns[1] + 2, "--end-ts", txns[2] + 2) == [txns[2]]
+
+
+def test_printed_safe_point_is_a_valid_start(spaced):
+    db, second, txns = spaced
+    assert ids(*db, "--gc-safe-point", second, "--start-ts", format_ts(second)) == txns
+
+
+def test_export_at_a_printed_time_has_its_transaction(spaced, tmp_path):
+    db, second, _ = spaced
+    outcome = bkctl(
+        "export", *db, "--at", format_ts(second), "--to", tmp_path / "out", "--format", "csv"
+    )
+    assert outcome.code == 0, outcome.stderr
+    (file,) = (tmp_path / "out").glob("test.t.*.csv")
+    assert file.read_text().count('"x"') == 1
+
+
+def test_every_id_is_selected_or_named(spaced):
+    db, _, txns = spaced
+    assert ids(*db, "--txn", txns[2], "--txn", txns[0]) == [txns[0], txns[2]]
+    outcome = bkctl("changes", *db, "--txn", txns[0], "--txn", txns[0] + 1, "--txn", txns[3] + 1)
+    assert (outcome.code, outcome.stdout) == (2, "")
+    assert f"--txn {txns[0] + 1}, {txns[3] + 1}: no such transaction" in outcome.stderr
+
+
+def test_transaction_that_began_before_the_safe_point(spaced):
+    db, _, txns = spaced
+    assert ids(*db, "--txn", txns[1], "--gc-safe-point", txns[1] + 1) == [txns[1]]
+    late = bkctl("changes", *db, "--txn", txns[1], "--txn", txns[3], "--gc-safe-point", txns[1] + 2)
+    assert late.code == 2
+    assert f"Transaction {txns[1]} may have been committed before" in late.stderr
