@@ -25,7 +25,7 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage
-from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
+from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
 from bkctl.repository.read.repaired_chain import Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
@@ -91,8 +91,8 @@ class RestorePlan(Struct, frozen=True):
     - `limited_to`: the key range that the backups were limited to, if any.
     - `is_held`: the target directory is already up to date.
     - `warnings`: messages about other backups that were skipped in favor of this chain.
-    - `lost`, `damage`: with `--skip-damaged`, the keys that cannot be restored, and messages about
-      the damaged files.
+    - `lost`, `damage`: with `--skip-damaged`, the keys that cannot be restored or whose changes a
+      damaged log may lack, and messages about the damaged files.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -169,6 +169,8 @@ def make_restore_plan(
     copies: Sequence[Mapping[str, Replacement | None]] = [{}] * len(loaded.backups)
     if salvage is not None:
         lost += salvage.examine(requested)
+        report = loaded.backups[-1].report if len(chain) > 1 else None
+        lost += losses_within(() if report is None else report.uncertain, requested)
         loaded, copies = salvage.reader().chain, salvage.repairs.replacements
         coverage = loaded.coverage
     files: list[PlannedFile] = []

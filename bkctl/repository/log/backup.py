@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from copy import copy
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 from msgspec.structs import astuple, replace
@@ -13,6 +14,7 @@ from msgspec.structs import astuple, replace
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
@@ -55,6 +57,7 @@ class LogBackup:
             storage, backup_dir, meta.start_version, migrations.truncated_to
         )
         self.salvage: LogSalvage | None = None
+        self._needed_ts = MAX_TS
 
     @cached_property
     def _index(self) -> PartIndex:
@@ -74,8 +77,19 @@ class LogBackup:
 
     def salvaging(self, salvage: LogSalvage) -> LogBackup:
         """Return a view of the log whose reads pass over damage, and record it in `salvage`."""
+        return self._view(salvage, self._needed_ts)
+
+    def needed_through(self, ts: int) -> LogBackup:
+        """Return a view of the log whose reads pass over damage that is only after `ts`.
+
+        A command looks at later commits for hints, but such damage must not make `ts` unreadable.
+        """
+        return self._view(self.salvage, ts)
+
+    def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
         view = copy(self)
-        view.salvage, view._index, view.unlisted = salvage, self._index, self.unlisted
+        view._index, view.unlisted = self._index, self.unlisted
+        view.salvage, view._needed_ts = salvage, needed_ts
         return view
 
     def check_covers(self, after_ts: int, through_ts: int) -> None:
@@ -107,6 +121,8 @@ class LogBackup:
         try:
             return next(self._writes(check, bounds), None) is not None
         except DamagedBackupError:
+            if through_ts > self._needed_ts:
+                return True
             raise
         except CorruptionError as e:
             raise DamagedBackupError(str(e)) from None
@@ -128,6 +144,9 @@ class LogBackup:
         self.check_covers(after_ts, through_ts)
         if after_ts >= through_ts:
             return
+        if through_ts > self._needed_ts:
+            yield from self._looking_ahead(after_ts, through_ts, start_key, end_key, work_dir)
+            return
         bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
         check = self.damage_check(work_dir)
         # A transaction cannot stay open for longer than a day.
@@ -140,6 +159,21 @@ class LogBackup:
         except CorruptionError as e:
             what = str(e).removeprefix(f"{self.where}: ")
             raise DamagedLogError(f"{self.where}: the log backup is corrupt: {what}") from None
+
+    def _looking_ahead(
+        self, after_ts: int, through_ts: int, start: bytes, end: bytes, work_dir: Path | None
+    ) -> Iterator[LogVersion]:
+        def read(salvage: LogSalvage | None, ts: int) -> Iterator[LogVersion]:
+            return self._view(salvage).versions(after_ts, ts, start, end, work_dir)
+
+        done = 0
+        try:
+            for version in read(None, through_ts):
+                done += 1
+                yield version
+        except DamagedLogError:
+            deque(read(self.salvage, max(after_ts, self._needed_ts)), maxlen=0)
+            yield from islice(read(LogSalvage(), through_ts), done, None)
 
     def damage_check(self, work_dir: Path | None = None) -> DamageCheck:
         """Return what compares the unlisted files with the listed ones."""

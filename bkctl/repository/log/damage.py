@@ -16,7 +16,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.log.metadata import Part
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader
 from bkctl.repository.log.sorting import sort_batches
@@ -29,6 +29,7 @@ Entries = Iterable[list[bytes]]
 """Batches of records, in the form of `bkctl.repository.log.versions.sortable`."""
 
 _LENGTH_SIZE = 4
+_META_KEYS = KeySet((KeyRange(META, META_END),))
 _UNLISTED = "is not listed in any .meta file, and"
 
 
@@ -272,3 +273,15 @@ class LogSalvage:
         """The keys whose values may be outdated, missing or wrong, in key order."""
         found = (Loss(keys, group[0]) for group, keys in self._keys.items())
         return sorted(found, key=lambda each: (each.keys.start_key, each.reason))
+
+    def uncertain(self, selected: KeySet) -> Iterator[UncoveredKeys]:
+        """Yield the `selected` keys that may be wrong. A loss of meta keys concerns them all."""
+        meta = [each for each in self.losses if _META_KEYS.within(each.keys)]
+        losses = [each for each in self.losses if not _META_KEYS.within(each.keys)]
+        if meta:
+            more = f" (and {len(meta) - 1:,} more)" if meta[1:] else ""
+            reason = f"TiDB's schemas or ID counters are uncertain: {meta[0].reason}{more}"
+            losses.insert(0, Loss(KeyRange(b"", b""), reason))
+        for each in losses:
+            for own in selected.within(each.keys).ranges:
+                yield UncoveredKeys(own, 0, each.reason)

@@ -283,9 +283,13 @@ class ChainReader:
         return self._layers[0].meta.is_partial
 
     def uncertain(self, keys: KeySet) -> list[Loss]:
-        """Return the parts of `keys` in which a partial backup may have wrong or missing rows."""
-        report = self._layers[0].report if self.is_partial else None
-        return [] if report is None else losses_within(report.uncertain, keys)
+        """Return the parts of `keys` that may have wrong or missing rows.
+
+        These are in a partial backup, or in the changes that were read from a damaged log.
+        """
+        reports = [self._layers[0].report if self.is_partial else None]
+        reports += (layer.report for layer in self._layers[1:])
+        return losses_within((each for own in reports if own for each in own.uncertain), keys)
 
     def damaged(self, keys: KeySet) -> list[Loss]:
         """Return the parts of `keys` that a partial backup records as lost or uncertain."""
