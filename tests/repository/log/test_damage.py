@@ -125,7 +125,7 @@ def test_only_the_keys_and_times_of_a_lost_flush_are_refused(tmp_path):
 def test_damage_after_the_needed_time_is_passed_over(tmp_path, lost):
     two_flushes(tmp_path)[1][lost].unlink()
     log = open_log(LocalStorage(tmp_path))
-    found = [each.commit_ts for each in log.needed_through(T + 5).versions(T, T + 9)]
+    found = [each.commit_ts for each in log.needed_through(T + 4).versions(T, T + 9)]
     assert found == [T + 2, T + 6][: 2 - lost]
     with pytest.raises(DamagedBackupError):
         list(log.needed_through(T + 6).versions(T, T + 9))
