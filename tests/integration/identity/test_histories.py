@@ -1,0 +1,77 @@
+"""After an undo with exit code 0, the tables equal the model. With 8, only listed rows differ.
+
+Run pytest with `-s` to see how often each outcome occurred.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+
+import pytest
+
+from tests.integration.cluster import Cluster, Settings
+from tests.integration.identity.logged import Origin, play_logged
+from tests.integration.identity.shapes import SERVER_ZONE, SHAPES
+from tests.integration.identity.stage import History, Stage
+from tests.integration.identity.stories import make_up
+from tests.integration.identity.trial import EXACT, LISTED, Trial
+from tests.integration.tools import br
+from tests.support.soak import rounds
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(release, tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("identity"), release, Settings()) as cluster:
+        cluster.start()
+        with cluster.sql() as sql:
+            sql.run(f"SET GLOBAL time_zone = '{SERVER_ZONE}'")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def log(cluster):
+    path = cluster.home / "log"
+    br(cluster, "log", "start", "--task-name", "identity", "-s", f"local://{path}")
+    return path
+
+
+def _judge_all(played: Iterable[tuple[Trial, History]]) -> Counter[str]:
+    outcomes: Counter[str] = Counter()
+    for trial, history in played:
+        try:
+            outcomes[trial.judge(history)] += 1
+        except BaseException:
+            print(history.story)
+            raise
+    print(*(f"\n{count:5} {outcome}" for outcome, count in sorted(outcomes.items())))
+    return outcomes
+
+
+def test_histories_from_the_cluster(cluster):
+    def play(stage):
+        trial = Trial(stage, cluster.tidb, ("--pd", cluster.pd))
+        for seed in range(rounds(78, 1000)):
+            story = make_up(seed, SHAPES[seed % len(SHAPES)])
+            stage.fill(story)
+            yield trial, stage.play(story)
+
+    with cluster.sql() as sql:
+        outcomes = _judge_all(play(Stage(sql, "live")))
+    assert outcomes[f"{EXACT} (later writes)"]
+    assert outcomes[f"{LISTED} (later writes)"]
+
+
+@pytest.mark.parametrize("origin", Origin)
+def test_histories_from_a_log(cluster, log, origin):
+    if origin is Origin.IMPORTED and cluster.release.version < (8, 1):
+        pytest.skip("needs IMPORT INTO FROM SELECT")
+
+    def play(sql):
+        for batch in range(rounds(1, 4)):
+            stage = Stage(sql, f"{origin.name.lower()}_{batch}")
+            first_seed = 10_000 * (1 + list(Origin).index(origin)) + 100 * batch
+            yield from play_logged(cluster, stage, log, origin, first_seed)
+
+    with cluster.sql() as sql:
+        assert _judge_all(play(sql))
