@@ -55,7 +55,10 @@ def select_tables(
     selected = [table for table in tables if table.matches(wanted)]
     if wanted is not None and not selected:
         raise UsageError("--filter: no table had a matching name in this time range")
-    for info in (each.info for table in selected for each in table.definitions):
+    infos = [each.info for table in selected for each in table.definitions]
+    if wanted is not None:
+        wanted.check_used((info.database.name, info.name) for info in infos)
+    for info in infos:
         if info.problem:
             raise UsageError(
                 f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "

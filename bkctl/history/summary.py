@@ -6,20 +6,26 @@ import heapq
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, compress, groupby
 
+import msgspec
 from msgspec import Struct
 
 from bkctl.history.changes import DELETE, INSERT, UPDATE, ChangeBatch
+from bkctl.history.updated_columns import updated_columns
 
 
 class RowCounts(Struct, frozen=True):
-    """The numbers of rows that a transaction changed in one table."""
+    """The numbers of rows that a transaction changed in one table.
+
+    `columns` names the columns that its updates changed, or is None if they cannot be decoded.
+    """
 
     table: str
     inserted: int
     updated: int
     deleted: int
+    columns: list[str] | None
 
 
 class Transaction(Struct, frozen=True):
@@ -44,19 +50,15 @@ class Transactions:
         """Count the changes. With `net_ts`, they all count as one transaction at that time."""
         self._database = database
         database.execute(
-            "CREATE TABLE counts (commit_ts, start_ts, name, operation, rows,"
-            " PRIMARY KEY (commit_ts, start_ts, name, operation)) WITHOUT ROWID"
+            "CREATE TABLE counts (commit_ts, start_ts, name, operation, columns, rows,"
+            " PRIMARY KEY (commit_ts, start_ts, name, operation, columns)) WITHOUT ROWID"
         )
         for batch in batches:
-            name = batch.definition.info.full_name
-            counted = Counter(
-                (net_ts or each.commit_ts, each.start_ts, each.operation) for each in batch.changes
-            )
             database.executemany(
-                "INSERT INTO counts VALUES (?, ?, ?, ?, ?)"
-                " ON CONFLICT (commit_ts, start_ts, name, operation)"
+                "INSERT INTO counts VALUES (?, ?, ?, ?, ?, ?)"
+                " ON CONFLICT (commit_ts, start_ts, name, operation, columns)"
                 " DO UPDATE SET rows = rows + excluded.rows",
-                [(*key[:2], name, key[2], rows) for key, rows in counted.items()],
+                _counts(batch, net_ts),
             )
 
     def __iter__(self) -> Iterator[Transaction]:
@@ -65,8 +67,16 @@ class Transactions:
         for (commit_ts, start_ts), own in groupby(rows, lambda row: row[:2]):
             tables = []
             for name, group in groupby(own, lambda row: row[2]):
-                counts = Counter({row[3]: row[4] for row in group})
-                tables.append(RowCounts(name, counts[INSERT], counts[UPDATE], counts[DELETE]))
+                counts = {INSERT: 0, UPDATE: 0, DELETE: 0}
+                lists = []
+                for _, _, _, operation, columns, count in group:
+                    counts[operation] += count
+                    if operation == UPDATE:
+                        lists.append(msgspec.json.decode(columns))
+                names = None if None in lists else list(dict.fromkeys(chain(*lists)))
+                tables.append(
+                    RowCounts(name, counts[INSERT], counts[UPDATE], counts[DELETE], names)
+                )
             yield Transaction(commit_ts, start_ts, tables)
 
     def median_rows(self) -> int:
@@ -82,3 +92,18 @@ class Transactions:
     def largest(self, count: int) -> list[Transaction]:
         """Return the transactions that changed the most rows, the largest first."""
         return heapq.nlargest(count, self, key=lambda each: each.rows)
+
+
+def _counts(batch: ChangeBatch, net_ts: int | None) -> Iterator[tuple[object, ...]]:
+    """Yield a batch's rows for the table `counts`, with the updated columns in JSON."""
+    name = batch.definition.info.full_name
+    operations = [each.operation for each in batch.changes]
+    updates = list(compress(batch.changes, map(UPDATE.__eq__, operations)))
+    columns = updated_columns(batch.definition, updates) if updates else None
+    counted = Counter(
+        (net_ts or each.commit_ts, each.start_ts, operation)
+        for each, operation in zip(batch.changes, operations, strict=True)
+    )
+    for (commit_ts, start_ts, operation), rows in counted.items():
+        names = columns[start_ts] if columns and operation == UPDATE else None
+        yield commit_ts, start_ts, name, operation, msgspec.json.encode(names), rows

@@ -13,7 +13,7 @@ Source: TiDB's table-filter package.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from msgspec import Struct
@@ -37,16 +37,29 @@ class _Rule(Struct, frozen=True):
     database: re.Pattern[str]
     table: re.Pattern[str]
     takes: bool
+    text: str
+
+    def fits(self, database: str, table: str) -> bool:
+        return bool(self.database.search(database) and self.table.search(table))
 
 
 class TableFilter(Struct, frozen=True):
-    """A parsed `--filter` that selects tables; `texts` are the rules as the user wrote them."""
+    """A parsed `--filter` that selects tables; `texts` are the rules as the user wrote them.
+
+    `on_unused` receives the message of `check_used`. It is not passed on to worker processes.
+    """
 
     rules: tuple[_Rule, ...]
     texts: tuple[str, ...]
+    on_unused: Callable[[str], None] | None = None
+
+    def __reduce__(self) -> tuple[type[TableFilter], tuple[object, ...]]:
+        return TableFilter, (self.rules, self.texts)
 
     @classmethod
-    def parse(cls, texts: Iterable[str]) -> TableFilter:
+    def parse(
+        cls, texts: Iterable[str], on_unused: Callable[[str], None] | None = None
+    ) -> TableFilter:
         """Parse filter rules; raise UsageError with the location and cause for an invalid rule."""
         texts = tuple(texts)
         rules: list[_Rule] = []
@@ -56,14 +69,23 @@ class TableFilter(Struct, frozen=True):
                 rules += _from_file(Path(stripped[1:]))
             else:
                 rules += _parse(stripped, f"--filter {text!a}")
-        return cls(tuple(rules), texts)
+        return cls(tuple(rules), texts, on_unused)
 
     def takes(self, database: str, table: str) -> bool:
         """Return whether the filter selects a table; the last matching rule decides."""
         for rule in reversed(self.rules):
-            if rule.database.search(database) and rule.table.search(table):
+            if rule.fits(database, table):
                 return rule.takes
         return False
+
+    def check_used(self, selected: Iterable[tuple[str, str]]) -> None:
+        """Report the including rules that match none of the selected databases and tables."""
+        unused = [rule for rule in self.rules if rule.takes]
+        for database, table in selected:
+            unused = [rule for rule in unused if not rule.fits(database, table)]
+        if unused and self.on_unused is not None:
+            texts = ", ".join(dict.fromkeys(rule.text for rule in unused))
+            self.on_unused(f"--filter: no table is selected by {texts}; check the spelling")
 
     def may_take_from(self, database: str) -> bool:
         """Return False if the filter selects no table of a database, whatever the table's name."""
@@ -109,7 +131,7 @@ def _parse(text: str, where: str) -> list[_Rule]:
             f"{where}: {rest!a} is left over after the table name in this filter rule; write the "
             "rule as db.table"
         )
-    return [_Rule(database, table, takes)]
+    return [_Rule(database, table, takes, text)]
 
 
 def _pattern(text: str, where: str) -> tuple[re.Pattern[str], str]:

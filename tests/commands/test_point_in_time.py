@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
+from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
 from bkctl.export.sources.from_chain import ChainContents
 from examples.make_store import END_TS, MID_TS, row_key
@@ -41,6 +42,12 @@ def test_get_reads_exactly_that_time(sample_chain: Path, log: Path, after: int, 
     source = ("--storage", sample_chain, "--log", log, "--at", END_TS + after)
     outcome = bkctl("get", KEY.hex(), *source, "--value-only")
     assert (outcome.code, outcome.stdout) == (0 if value else 1, value), outcome.stderr
+
+
+def test_printed_time_of_the_checkpoint_includes_its_commits(sample_chain: Path, log: Path) -> None:
+    printed = format_ts(END_TS + 40).partition(",")[0]
+    source = ("--storage", sample_chain, "--log", log, "--at", printed)
+    assert bkctl("get", NEW.hex(), *source, "--value-only").stdout == "new"
 
 
 def test_restore_and_update(own_chain: Path, log: Path, tmp_path: Path) -> None:
@@ -156,3 +163,10 @@ def test_a_configured_log_is_not_applied(sample_chain: Path, log: Path, tmp_path
 def test_an_export_into_the_log_is_refused(sample_chain: Path, log: Path) -> None:
     outcome = bkctl("export", "--storage", sample_chain, "--log", log, "--to", log / "v1" / "out")
     assert (outcome.code, (log / "v1" / "out").exists()) == (2, False)
+
+
+def test_transaction_that_began_before_the_base_backup(truth) -> None:
+    txn = truth["slow_transactions"][1]["start_ts"]
+    assert txn < truth["full"]["backup_ts"]
+    outcome = bkctl("changes", *_real_source(), "--txn", txn, "--json")
+    assert [each["start_ts"] for each in outcome.document["transactions"]] == [str(txn)]

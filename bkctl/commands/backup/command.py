@@ -81,6 +81,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         parts.check()
         options.window.check()
         options.window.warn_of_future()
+        options.window.explain_end()
         options, remote = _with_remote_stores(options)
         request = options.request(remote, jobs)
         check_salvage(request, is_local=remote is None and not parts.part)
@@ -137,7 +138,7 @@ def _early_failure_report(options: BackupOptions, started_at: float, error: Bkct
         status="cancelled" if isinstance(error, CancelledError) else "failed",
         mode="raw" if options.raw.raw else "txn",
         start_ts=options.window.start,
-        end_ts=options.window.end_ts or 0,
+        end_ts=int(options.window.end_ts or 0),
         seconds=round(time.time() - started_at, 3),
         errors=(RangeError(0, b"", b"", error.kind, str(error)),),
         started_at=started_at,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.framework.declare import option
+from bkctl.errors import UsageError
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -24,10 +26,22 @@ Filter = Annotated[
 ]
 
 
-def table_filter(rules: list[str] | None) -> TableFilter | None:
-    """Parse the --filter rules, or return None without any. Raise UsageError for an invalid one."""
+def table_filter(rules: list[str] | None, *, is_strict: bool = False) -> TableFilter | None:
+    """Parse the --filter rules, or return None without any. Raise UsageError for an invalid one.
+
+    A rule that turns out to select no table causes a warning, or with `is_strict` a UsageError.
+    """
     if not rules:
         return None
     from bkctl.tidb.table_filter import TableFilter
 
-    return TableFilter.parse(rules)
+    return TableFilter.parse(rules, _refuse if is_strict else _warn)
+
+
+def _warn(message: str) -> None:
+    if not log.has_warned(message):
+        log.warning("unused_filter", message)
+
+
+def _refuse(message: str) -> None:
+    raise UsageError(message)

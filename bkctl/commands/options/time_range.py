@@ -8,12 +8,30 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated
 
-from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_timestamp
+from bkctl.codec.tso import (
+    MAX_TSO,
+    compose,
+    end_of_millisecond,
+    format_ts,
+    is_in_future,
+    names_millisecond,
+    parse_timestamp,
+)
 from bkctl.commands.framework.declare import FromClock, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
+
+
+class _StartOfMillisecond(int):
+    """The TSO of a time that was written with milliseconds."""
+
+
+def _parse_end(text: str) -> int:
+    # The same time must give the same TSO in the next backup's --start-ts, and in br.
+    ts = parse_ts(text)
+    return _StartOfMillisecond(ts) if names_millisecond(text) else ts
 
 
 class Window(OptionGroup, frozen=True, dict=True):
@@ -40,7 +58,7 @@ class Window(OptionGroup, frozen=True, dict=True):
         option(
             "--end-ts",
             metavar="TS",
-            parser=parse_ts,
+            parser=_parse_end,
             help=(
                 "Back up the data as of this time (default: now, by PD's clock with --pd). Accepts "
                 "a TSO, an RFC 3339 time, now, or a relative time such as -15m."
@@ -75,6 +93,16 @@ class Window(OptionGroup, frozen=True, dict=True):
             raise UsageError(
                 f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts "
                 f"{end} ({format_ts(end)})"
+            )
+
+    def explain_end(self) -> None:
+        """Say that a backup lacks the commits that are listed at the time of its --end-ts."""
+        if isinstance(self.end_ts, _StartOfMillisecond):
+            log.info(
+                "notice",
+                f"the backup ends at the start of the millisecond {format_ts(self.end)}. To "
+                "include the commits that are listed at that time, specify --end-ts "
+                f"{end_of_millisecond(self.end)}",
             )
 
     def warn_of_future(self) -> None:

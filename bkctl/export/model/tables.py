@@ -189,6 +189,8 @@ def chosen_tables(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter. Specify tables as "
             "db.table; * is a wildcard"
         )
+    if wanted is not None:
+        wanted.check_used((info.database.name, info.name) for info in selected)
     supported: list[tuple[TableInfo, Table]] = []
     for info in selected:
         try:

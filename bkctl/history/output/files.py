@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import BinaryIO
 
 from msgspec.structs import asdict
 
+from bkctl.codec.controls import escape_in_lines
 from bkctl.errors import UsageError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows
@@ -39,14 +40,22 @@ def check_empty(spec: StorageSpec, storage: Storage) -> None:
 
 
 def write_csv(batches: Iterable[ChangeBatch], stream: BinaryIO) -> None:
-    """Write changes as CSV, with a header line wherever the columns change."""
+    """Write changes as CSV, with a header line wherever the columns change.
+
+    CSV has no escapes for control characters, so they are replaced only on a terminal.
+    """
+    pieces = _csv_records(batches)
+    stream.writelines(map(escape_in_lines, pieces) if stream.isatty() else pieces)
+
+
+def _csv_records(batches: Iterable[ChangeBatch]) -> Iterator[bytes | memoryview]:
     head = b""
     for batch in batches:
         text = CsvRows("", flat_columns(batch.definition))
         if text.head != head:
-            stream.write(head := text.head)
+            yield (head := text.head)
         with flat_rows(batch) as rows:
-            stream.writelines(text.of(rows))
+            yield from text.of(rows)
 
 
 class ChangeFiles:

@@ -17,6 +17,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.controls import escape_in_json
 from bkctl.codec.strings import ByteStrings
 from bkctl.history.changes import ChangeBatch, decoding
 from bkctl.history.schemas import Definition
@@ -57,7 +58,7 @@ def json_lines(batch: ChangeBatch) -> bytes:
         _json_images(batch.definition, keys, [each.before for each in changes]),
         _json_images(batch.definition, keys, [each.after for each in changes]),
     )
-    return msgspec.json.Encoder().encode_lines(lines)
+    return escape_in_json(msgspec.json.Encoder().encode_lines(lines))
 
 
 def _json_images(

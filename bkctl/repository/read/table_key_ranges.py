@@ -120,14 +120,15 @@ def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
 
     Their partitions are included. Raise UsageError if no table matches.
     """
-    found = [
-        KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
-        for table in tables
-        if wanted.takes(table.database.name, table.name)
-        for table_id in table.physical_ids
-    ]
+    found: list[KeyRange] = []
+    names = []
+    for table in tables:
+        if wanted.takes(table.database.name, table.name):
+            names.append((table.database.name, table.name))
+            found += (KeyRange(table_prefix(id), table_prefix(id + 1)) for id in table.physical_ids)
     if not found:
         raise UsageError(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter; use the form db.table"
         )
+    wanted.check_used(names)
     return KeySet.of(found)

@@ -85,6 +85,7 @@ def choose_tables(
             "Specify tables as db.table; * is a wildcard"
         )
     names = [(table.database.name, table.name) for table in found]
+    wanted.check_used(names)
     renames.check_used(names)
     for table in found:
         new_database, _ = renames.of(table.database.name, table.name)

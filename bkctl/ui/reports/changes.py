@@ -20,6 +20,7 @@ _LARGEST = 5
 # times smaller than the largest.
 _LARGE_FACTOR = 10
 _MAX_STATEMENT = 300
+_FIELDS = ("start_ts", "commit_ts", "time", "rows", "tables", "updated_columns")
 _HEADER = f"  {'committed':24}  {'transaction':18}  {'rows':>9}  changes"
 
 
@@ -74,6 +75,7 @@ def print_transactions_json(
                 }
                 for one in each.tables
             },
+            {one.table: one.columns for one in each.tables if one.updated},
         )
         for each in transactions
     )
@@ -81,7 +83,7 @@ def print_transactions_json(
     print_json_lists(
         [
             ("time_ranges", OutputRows(("start_ts", "end_ts", "net"), window)),
-            ("transactions", OutputRows(("start_ts", "commit_ts", "time", "rows", "tables"), rows)),
+            ("transactions", OutputRows(_FIELDS, rows)),
             ("ddl", OutputRows(("commit_ts", "database", "statement"), statements)),
         ]
     )
@@ -95,7 +97,9 @@ def describe_ddl(ddl: Ddl) -> str:
 def _line(transaction: Transaction) -> str:
     tables = []
     for each in transaction.tables:
-        counts = {"inserted": each.inserted, "updated": each.updated, "deleted": each.deleted}
+        columns = "unknown columns" if each.columns is None else ", ".join(each.columns)
+        updated = f"updated ({columns})" if columns else "updated"
+        counts = {"inserted": each.inserted, updated: each.updated, "deleted": each.deleted}
         listed = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
         tables.append(f"{each.table}: {listed}")
     id = transaction.start_ts or "(net difference)"

@@ -1,13 +1,15 @@
 """Tests of `bkctl changes`."""
 
+import io
 import json
 
 import pyarrow.parquet
 import pytest
 
+from bkctl.history.output import files
 from tests.commands.history.conftest import HOSTILE
 from tests.support.console import bkctl
-from tests.tidb.made import column
+from tests.tidb.made import column, number, row_key, row_v1, row_v2
 from tests.tidb.stores import opened
 
 
@@ -116,3 +118,61 @@ def test_table_with_an_unreadable_definition_is_not_silently_omitted(tmp_path):
     outcome = bkctl(*command)
     assert (outcome.code, "table test.bad" in outcome.stderr) == (2, True)
     assert bkctl(*command, "--filter", "test.good").code == 0
+
+
+def test_updated_columns_are_listed(tmp_path):
+    long = b"x" * 200
+    rows = [
+        row_v1({2: b"a", 3: long}),
+        row_v2({2: b"b", 3: long}),
+        row_v2({2: b"b", 3: long[1:] + b"y"}),
+        row_v2({2: b"", 3: None}),
+        row_v2({2: None}),
+        row_v2({2: None, 3: None}),
+        b"\x80\x00\xff",
+    ]
+    store, tidb = opened(tmp_path / "store")
+    times = []
+    with store:
+        columns = [
+            column(1, "id", 515, 8),
+            column(2, "a") | {"offset": 1},
+            column(3, "b") | {"offset": 2},
+        ]
+        table = tidb.create_table("test", "t", cols=columns)
+        for row in rows:
+            tidb.put(row_key(table["id"], number(1)), row)
+            times.append(tidb.mark())
+    command = ("changes", "--db", tmp_path / "store", "--start-ts")
+    sound = (*command, times[0], "--end-ts", times[-2])
+    listed = bkctl(*sound, "--json").document["transactions"]
+    expected = [["a"], ["b"], ["a", "b"], ["a"], []]
+    assert [each["updated_columns"] for each in listed] == [{"test.t": each} for each in expected]
+    assert "test.t: 1 updated (a, b)\n" in bkctl(*sound).stdout
+    assert "test.t: 1 updated (unknown columns)\n" in bkctl(*command, times[-2]).stdout
+
+
+def test_values_and_names_send_no_controls_to_a_terminal(tmp_path, monkeypatch):
+    class Terminal(io.BytesIO):
+        def isatty(self):
+            return True
+
+    controls = "\x1b\x9b\x7f\u202e\r\x07"
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        columns = [column(1, "id", 515, 8), column(2, f"c{controls}c")]
+        table = tidb.create_table("test", f"t{controls}t", cols=columns)
+        tidb.insert(table["id"], 1, b"x")
+        start = tidb.mark()
+        tidb.insert(table["id"], 1, controls.encode())
+    command = ("changes", "--db", tmp_path / "store", "--start-ts", start)
+    as_lines = bkctl(*command, "--format", "jsonl")
+    assert as_lines.document["table"] == f"test.t{controls}t"
+    assert controls in bkctl(*command, "--format", "csv").stdout
+    terminal, write_csv = Terminal(), files.write_csv
+    monkeypatch.setattr(files, "write_csv", lambda batches, _: write_csv(batches, terminal))
+    bkctl(*command, "--format", "csv")
+    texts = bkctl(*command).stdout, bkctl(*command, "--json").stdout, as_lines.stdout
+    for text in (*texts, terminal.getvalue().decode()):
+        assert "test.t" in text
+        assert not set(controls) & set(text)
