@@ -74,6 +74,17 @@ class History(Protocol):
 
 
 @runtime_checkable
+class HasGaps(Protocol):
+    """A history that does not see all writes to some tables or partitions."""
+
+    def unobserved(self, physical_id: int) -> str:
+        """Return why the history may lack a table's transactions, or "" if it has them."""
+
+    def ingested(self, physical_id: int) -> str:
+        """Return why ingested rows made the results of `changed` for a table inexact, or ""."""
+
+
+@runtime_checkable
 class Searching(Protocol):
     """A history that can search many key ranges for changes at the cost of a few."""
 

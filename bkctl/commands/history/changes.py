@@ -50,8 +50,10 @@ Example:
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
-4 transaction locks; 5 a backup is corrupt; 129/130/143 interrupted.
+4 transaction locks; 5 a backup is corrupt; 8 the log backup does not have all
+changes of some tables; 129/130/143 interrupted.
 """
+_INCOMPLETE = 8
 
 
 class Format(str, Enum):
@@ -112,6 +114,7 @@ def changes(
         if row is not None:
             raw_key, selected = _find_row(row, selected)
         ddl = [] if selection.txns or row else list_ddl(history, selected, wanted)
+        is_incomplete = _warn_of_gaps(history, selected, is_read=False)
         batches = _read(history, selected, selection, raw_key)
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, as_json=output.json)
@@ -124,6 +127,27 @@ def changes(
                 _write_files(history, batches, ddl, chosen_format, spec, sources, output.json)
         for note in history.notes:
             log.warning("note", note)
+        if _warn_of_gaps(history, selected, is_read=True) or is_incomplete:
+            raise typer.Exit(_INCOMPLETE)
+
+
+def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read: bool) -> bool:
+    """Name the tables that are not observed or, once they are read, that have ingested rows."""
+    from bkctl.history.model import HasGaps
+
+    if not isinstance(history, HasGaps):
+        return False
+    explain = history.ingested if is_read else history.unobserved
+    reasons = {
+        table.definitions[-1].info.full_name: reason
+        for table in tables
+        if (reason := explain(table.id))
+    }
+    problem = "ingested rows are not listed, and writes to them can have wrong old values"
+    problem = problem if is_read else "changes may be missing"
+    for name, reason in reasons.items():
+        log.warning("gaps", f"table {name}: {problem}, because {reason}")
+    return bool(reasons)
 
 
 def _check_format(text: str | None, to: str | None, *, as_json: bool) -> Format | None:

@@ -50,8 +50,8 @@ class HistorySources(OptionGroup, frozen=True):
             metavar="URL",
             help=(
                 "PD address of a running cluster to read the changes from. With --db, it supplies "
-                "the current timestamp and resolves transaction locks. With --log, the cluster "
-                "supplies the changes after the log's checkpoint."
+                "the current timestamp and resolves transaction locks. With --log, the log is "
+                "read only if GC has passed, and the cluster shows what the log does not have."
             ),
         ),
     ] = None
@@ -233,10 +233,15 @@ def _backup_history(
 
 @contextlib.contextmanager
 def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
-    """Yield the log's history, continued after its checkpoint by the cluster's if --pd is set."""
+    """Yield the log's history, continued after its checkpoint by the cluster's if --pd is set.
+
+    As long as the cluster has the entire time range, it is the only source, because it also has the
+    rows that were ingested or are outside the filter of the log's task.
+    """
     from bkctl.history.sources.joined import JoinedHistory
     from bkctl.history.sources.log import log_history
     from bkctl.repository.log.base import earliest_base_end
+    from bkctl.repository.replay.witnesses import running_cluster
 
     cipher = sources.encryption.cipher()
     with contextlib.ExitStack() as stack:
@@ -245,6 +250,13 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
         latest, start_ts = _latest_start(start_ts, end_ts), int(start_ts)
         if end_ts is not None:
             end_ts = fit_end(end_ts, checkpoint) if sources.pd is None else int(end_ts)
+        if sources.pd is not None and start_ts < checkpoint:
+            whole = None
+            with contextlib.suppress(GcPassedError):
+                whole = stack.enter_context(_after_log(sources, log, start_ts, end_ts))
+            if whole is not None:
+                yield whole
+                return
         if sources.pd is not None and (end_ts is None or end_ts > checkpoint):
             later = stack.enter_context(_after_log(sources, log, max(start_ts, checkpoint), end_ts))
             if start_ts >= checkpoint:
@@ -256,6 +268,7 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
             first = earliest_base_end(storage, log, sources.backups.store_id)
             if start_ts < first <= min(latest, checkpoint):
                 start_ts = first
+        tls = sources.tls.make() if sources.pd else None
         opened = log_history(
             storage,
             log,
@@ -264,6 +277,7 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
             cipher=cipher,
             store_id=sources.backups.store_id,
             work_dir=sources.access.work_dir,
+            cluster=stack.enter_context(running_cluster(sources.pd, tls, log)),
         )
         earlier = stack.enter_context(opened)
         yield earlier if later is None else JoinedHistory(earlier, later)
@@ -273,7 +287,7 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
 def _after_log(
     sources: HistorySources, log: LogBackup, start_ts: int, end_ts: int | None
 ) -> Iterator[History]:
-    """Yield the cluster's history from `start_ts`, which is not before the log's checkpoint."""
+    """Yield the cluster's history from `start_ts`, after checking that it is the log's cluster."""
     with contextlib.ExitStack() as stack:
         try:
             history = stack.enter_context(_cluster_history(sources, start_ts, end_ts))

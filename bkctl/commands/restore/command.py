@@ -251,7 +251,14 @@ def restore(
     keys.check_in_backup()  # report invalid options before reading the repository
     empty_indexes = frozenset[tuple[int, int]]()
     if has_log:
-        replaying = with_log(request, log_backup, keys, cluster, has_tidb=tidb.tidb is not None)
+        replaying = with_log(
+            request,
+            log_backup,
+            keys,
+            cluster,
+            has_tidb=tidb.tidb is not None,
+            tls=tls.make() if pd else None,
+        )
         request, empty_indexes = ctx.with_resource(replaying)
     first, last = restore_window(keys, request)
     request = replace(request, start_key=first, end_key=last)

@@ -216,7 +216,8 @@ Pd = Annotated[
         metavar="URL",
         help=(
             "PD address, for an export from the stores of a running cluster. It is used to get "
-            "the current timestamp and to resolve transaction locks. Default: from --topology."
+            "the current timestamp and to resolve transaction locks. Default: from --topology. "
+            "With --log, the cluster shows which rows the log does not have."
         ),
     ),
 ]
@@ -312,8 +313,19 @@ def export(
             stores = with_running_cluster(stores, request, pd, tls.make())
             contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
         else:
+            # A configured cluster may be the one that was lost.
+            pd = None if value_origin(ctx, "pd") else pd
             contents = open_chain_contents(
-                request, backups, names, at, log_backup, encryption, destination, stop
+                request,
+                backups,
+                names,
+                at,
+                log_backup,
+                encryption,
+                destination,
+                stop,
+                pd,
+                tls.make() if pd else None,
             )
         with contents as found:
             naming.use(TableNames.of(found.schemas.tables))
@@ -364,6 +376,8 @@ def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     unread = _BACKUP_ONLY_OPTIONS | _LOG_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
     if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
         unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
+    if ctx.params.get("log_url") is not None:
+        unread -= {"pd"}
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if parameter.name in unread and source is not None and source.name == "COMMANDLINE":

@@ -44,6 +44,8 @@ def open_chain_contents(
     encryption: Encryption,
     destination: Destination,
     stop: Stop,
+    pd: str | None,
+    tls: Tls | None,
 ) -> Iterator[Contents]:
     """Open the backup to export, with the backups it depends on, and apply --log to it.
 
@@ -81,7 +83,9 @@ def open_chain_contents(
             wanted = structs.replace(wanted, check=partial(_check_stop, stop))
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(
-                replayed(log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice)
+                replayed(
+                    log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice, pd=pd, tls=tls
+                )
             )
             spec, name, at = replay.storage, replay.name, None
         elif request.resume and name is None and at is None:

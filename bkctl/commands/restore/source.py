@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
     from bkctl.commands.restore.to_cluster import IntoCluster
     from bkctl.restore.plan import RestoreRequest
+    from bkctl.security import Tls
 
 
 def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes, bytes]:
@@ -51,6 +52,7 @@ def with_log(
     cluster: IntoCluster,
     *,
     has_tidb: bool,
+    tls: Tls | None,
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
     """Apply the log, and yield the request that restores the result and the indexes to rebuild."""
     from bkctl.repository.replay.backup import Indexes, ReplayRequest, select_keys
@@ -76,6 +78,8 @@ def with_log(
             ", restore with --tidb, which rebuilds indexes, or pass --allow-gaps to restore "
             "without these keys"
         )
-    with replayed(log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice) as replay:
+    with replayed(
+        log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice, pd=cluster.pd, tls=tls
+    ) as replay:
         replaced = replace(request, storage=replay.storage, name=replay.name, at=None)
         yield replaced, replay.empty_indexes

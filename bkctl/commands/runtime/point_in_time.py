@@ -13,23 +13,31 @@ from bkctl.ui.terminal import log
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
     from bkctl.repository.replay.backup import Replay, ReplayRequest
+    from bkctl.security import Tls
 
 
 @contextmanager
 def replayed(
-    options: LogOptions, request: ReplayRequest, *, allow_gaps: bool, advice: str = ""
+    options: LogOptions,
+    request: ReplayRequest,
+    *,
+    allow_gaps: bool,
+    advice: str = "",
+    pd: str | None = None,
+    tls: Tls | None = None,
 ) -> Iterator[Replay]:
     """Yield the temporary backup that has the requested keys at the requested time.
 
     If the log lacks some of these keys, warn, or without `allow_gaps` raise UsageError with
-    `advice`.
+    `advice`. If the cluster at `pd` is that of the log, it helps to find such keys.
     """
     from bkctl.repository.replay.backup import replaying
+    from bkctl.repository.replay.witnesses import running_cluster
 
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
-        with options.open() as log_backup:
-            replay = stack.enter_context(replaying(request, log_backup))
+        with options.open() as log_backup, running_cluster(pd, tls, log_backup) as cluster:
+            replay = stack.enter_context(replaying(request, log_backup, cluster))
         warn_of_skipped(replay.passed_over, replay.warnings)
         if replay.gaps and not allow_gaps:
             more = f" (and {len(replay.gaps) - 1:,} more)" if replay.gaps[1:] else ""

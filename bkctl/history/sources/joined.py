@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from bkctl.history.model import History, KeyHistory, OmitsLocks, Schemas, Searching
+from bkctl.history.model import HasGaps, History, KeyHistory, OmitsLocks, Schemas, Searching
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
 
 
@@ -29,6 +29,12 @@ class JoinedHistory:
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._earlier.schemas(needed)
+
+    def unobserved(self, physical_id: int) -> str:
+        return self._earlier.unobserved(physical_id) if isinstance(self._earlier, HasGaps) else ""
+
+    def ingested(self, physical_id: int) -> str:
+        return self._earlier.ingested(physical_id) if isinstance(self._earlier, HasGaps) else ""
 
     def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         if isinstance(self._later, Searching):

@@ -5,7 +5,8 @@
       log: before images     log: the versions
 
 A log has no old values. A key's before image is its last version in the log up to `start_ts`, or
-else its value in the base chain.
+else its value in the base chain. Ingested rows are in neither, so a before image that may have been
+ingested is marked as doubtful.
 """
 
 from __future__ import annotations
@@ -30,12 +31,21 @@ from bkctl.repository.log.schemas import ids_created_after, schema_reader_at
 from bkctl.repository.log.versions import LogVersion
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.repository.replay.gaps import Base, GapFinder
+from bkctl.repository.replay.row_audit import Verdict
+from bkctl.repository.replay.versions import LogWindow
+from bkctl.repository.replay.witnesses import Witness
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tidb.tablecodec import META, TablePart, table_of
+from bkctl.tidb.tablecodec import META, row_of, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+
+_UNPROVEN = (
+    "nothing in the log proves that the row is new: its table was empty, so an import may have "
+    "added it. A log does not have imported rows"
+)
 
 
 @contextlib.contextmanager
@@ -48,17 +58,18 @@ def log_history(
     cipher: Cipher | None = None,
     store_id: int | None = None,
     work_dir: Path | None = None,
+    cluster: Witness | None = None,
 ) -> Iterator[History]:
     """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
 
-    An `end_ts` of None means the log's checkpoint. Raise UsageError if the log does not cover the
-    time range, or does not reach back to a backup.
+    An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster. Raise
+    UsageError if the log does not cover the time range, or does not reach back to a backup.
     """
     end_ts = log.range.end_ts if end_ts is None else end_ts
     log.check_covers(start_ts, end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values:
-        yield _LogHistory(chain, values, log, start_ts, end_ts, work_dir)
+        yield _LogHistory(storage, chain, values, log, start_ts, end_ts, work_dir, cluster)
 
 
 def _version(logged: LogVersion) -> Version:
@@ -66,35 +77,44 @@ def _version(logged: LogVersion) -> Version:
 
 
 class _LogHistory:
-    is_net = False
+    is_net = lacks_imports = False
 
     def __init__(
         self,
+        storage: Storage,
         chain: ChainReader,
         values: ChainValues,
         log: LogBackup,
         start_ts: int,
         end_ts: int,
         work_dir: Path | None,
+        cluster: Witness | None,
     ) -> None:
         self._chain, self._values, self._log, self._work_dir = chain, values, log, work_dir
         self.start_ts, self.end_ts = start_ts, end_ts
         self._replay_start = replay_start(chain, log)
+        base = Base(storage, chain, values, lambda needed: self.schemas(needed)[1])
+        self._gaps = GapFinder(LogWindow(log, self._replay_start, end_ts, work_dir), base, cluster)
+        self._verdicts: dict[int, Verdict] = {}
+        self._overwritten: dict[int, bool] = {}
+        self._ingested: dict[int, str] = {}
 
-    @cached_property
+    @property
     def notes(self) -> Sequence[str]:
-        notes = self._chain.all_warnings
+        notes = [*self._chain.all_warnings, *self._gaps.warnings]
         if recovery_point(self._chain) < self._replay_start:
             notes.append(
                 f"backup {self._chain.backups[-1]} may lack writes from before the log's start at "
                 f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
             )
-        if self.lacks_imports:
-            notes.append(
-                "IMPORT INTO ran during the log backup. A log does not have imported rows: they "
-                "are not listed, and a later update of such a row is shown as an insert"
-            )
         return notes
+
+    def unobserved(self, physical_id: int) -> str:
+        return self._gaps.unobserved(physical_id)
+
+    def ingested(self, physical_id: int) -> str:
+        loads = (each for each in self._gaps.loads(physical_id) if each.ts > self.start_ts)
+        return next((each.evidence for each in loads), self._ingested.get(physical_id, ""))
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._schemas.databases, self._schemas.all_tables(needed)
@@ -114,7 +134,7 @@ class _LogHistory:
 
         found = self._log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
         for key, own in itertools.groupby(found, attrgetter("key")):
-            before, is_known, size = None, False, 0
+            before, known_at, size = None, 0, 0
             versions: list[Version] = []
             rest = None
             for each in own:
@@ -125,9 +145,52 @@ class _LogHistory:
                         rest = itertools.chain(versions, map(_version, own))  # noqa: B031 - its rest
                         break
                 elif each.kind != LOCK:
-                    before, is_known = each.value, True
+                    before, known_at = each.value, each.commit_ts
             if versions:
-                yield KeyHistory(key, before if is_known else base_value(key), rest or versions)
+                before = before if known_at else base_value(key)
+                doubt = self._doubt(key, known_at if before is not None else None, versions)
+                yield KeyHistory(key, before, rest or versions, doubt)
+
+    def _doubt(self, key: bytes, known_at: int | None, versions: Sequence[Version]) -> str:
+        """Return why a key's before image may be wrong, or "".
+
+        `known_at` is the time of that image, 0 for the base's, or None if the key seems absent.
+        """
+        if (row := row_of(key)) is None or (verdict := self._verdict(row[0], known_at)) is None:
+            return ""
+        if known_at is not None and (known_at or 1) > verdict.overwritten_until:
+            return ""
+        if known_at is None:
+            first = next((each for each in versions if not each.is_lock), versions[-1])
+            ts, is_put = first.commit_ts, first.value is not None
+            if ts <= verdict.proven_until:
+                return ""
+            if is_put and ts > verdict.overwritten_until and verdict.is_indexed(ts):
+                return ""
+        if not verdict.evidence:
+            return _UNPROVEN
+        self._ingested[row[0]] = verdict.evidence
+        return (
+            f"its old values are unknown, because the table has ingested rows: {verdict.evidence}"
+        )
+
+    def _verdict(self, physical_id: int, known_at: int | None) -> Verdict | None:
+        """Return the verdict on a table, or None as long as its writes give no reason for one."""
+        if physical_id not in self._verdicts:
+            if known_at is not None and not self._is_overwritten(physical_id):
+                return None
+            verdict = self._gaps.verdict(physical_id, self._known_keys)
+            self._verdicts |= dict.fromkeys(self._gaps.audited_with(physical_id), verdict)
+        return self._verdicts[physical_id]
+
+    def _is_overwritten(self, physical_id: int) -> bool:
+        if physical_id not in self._overwritten:
+            self._overwritten[physical_id] = self._gaps.is_overwritten(physical_id)
+        return self._overwritten[physical_id]
+
+    @cached_property
+    def _known_keys(self) -> KeySet:
+        return self._chain.coverage.complete_keys | self._new_keys
 
     @cached_property
     def _schemas(self) -> SchemaReader:
@@ -150,13 +213,4 @@ class _LogHistory:
             f"{self._chain.newest[0].where} does not have {what}, so the old values of the "
             "changed rows are unknown; specify a repository with a backup of them, or select "
             "other tables with --filter"
-        )
-
-    @cached_property
-    def lacks_imports(self) -> bool:
-        system = self._schemas.all_tables(Needed(lambda database: database.name == "mysql"))
-        jobs = (each for each in system if each.name == "tidb_import_jobs")
-        return any(
-            self._log.has_keys(self._replay_start, self.end_ts, rows.prefix, rows.end)
-            for rows in (TablePart(table.id) for table in jobs)
         )

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from enum import Enum
 from functools import reduce
 from operator import xor
@@ -43,10 +43,13 @@ from bkctl.repository.log.backup import LogBackup
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.repository.read.table_key_ranges import keys_of_tables
-from bkctl.repository.replay.gaps import Gap, GapFinder
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.repository.replay.gaps import Base, Gap, GapFinder
 from bkctl.repository.replay.schemas import schema_messages, schemas_after
 from bkctl.repository.replay.sst_files import BackupFiles
 from bkctl.repository.replay.versions import LogWindow
+from bkctl.repository.replay.witnesses import Witness
+from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import TableInfo
@@ -125,8 +128,12 @@ def select_keys(
 
 
 @contextmanager
-def replaying(request: ReplayRequest, log: LogBackup) -> Iterator[Replay]:
+def replaying(
+    request: ReplayRequest, log: LogBackup, cluster: Witness | None = None
+) -> Iterator[Replay]:
     """Write the temporary backup, which exists until the `with` block ends.
+
+    `cluster` is the log's running cluster, which helps to find gaps.
 
     Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
     a backup or the log is corrupt.
@@ -150,7 +157,9 @@ def replaying(request: ReplayRequest, log: LogBackup) -> Iterator[Replay]:
                     f"{folder.name}, and that name is needed for the log's changes; rename it"
                 )
             try:
-                replay = _Replayer(request, base, window).write(folder)
+                with closing(ChainValues(storage, base)) as values:
+                    replayer = _Replayer(request, storage, base, values, window, cluster)
+                    replay = replayer.write(folder)
             except CorruptionError as e:
                 raise DamagedBackupError(str(e)) from e
         yield replay
@@ -184,13 +193,23 @@ def _check_base(base: ChainReader, log: LogBackup, at: int) -> int:
 class _Replayer:
     """Decides which keys the temporary backup covers, and writes it."""
 
-    def __init__(self, request: ReplayRequest, base: ChainReader, log: LogWindow) -> None:
+    def __init__(
+        self,
+        request: ReplayRequest,
+        storage: Storage,
+        base: ChainReader,
+        values: ChainValues,
+        log: LogWindow,
+        cluster: Witness | None,
+    ) -> None:
         self._request, self._base, self._log = request, base, log
         self._is_of_br = base.chain.links[-1].is_of_tables
         br_tables = base.tables() if self._is_of_br else []
         self._schemas = schemas_after(base, br_tables, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
-        self._finder = GapFinder(log, tables, br_tables)
+        self._finder = GapFinder(
+            log, Base(storage, base, values, lambda _: tables, br_tables), cluster
+        )
         self._in_base = base.coverage.complete_keys
         self._new = self._finder.new_keys(self._in_base) - self._in_base
         # Only some system tables are in br's backups, and a user does not expect the others.
@@ -263,7 +282,7 @@ class _Replayer:
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),
             base.passed_over,
-            tuple(self._warnings),
+            (*self._warnings, *self._finder.warnings),
         )
 
     def _scope(self) -> KeySet:
@@ -272,7 +291,10 @@ class _Replayer:
         return keys_of_ids(each for table in self._tables for each in table.physical_ids)
 
     def _gaps(self, selected: KeySet) -> Iterator[Gap]:
-        yield from self._finder.imports()
+        known = self._in_base | self._new
+        for table in self._tables:
+            if not table.problem:
+                yield from self._finder.rows(table, known, selected)
         if self._request.indexes is not Indexes.IGNORE:
             yield from self._finder.indexes()
         for table in self._tables:

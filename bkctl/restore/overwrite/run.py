@@ -34,6 +34,7 @@ from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, u
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.run import ClusterRequest, loader_for
+from bkctl.restore.overwrite.announce import Announcer
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
 from bkctl.sst.format.file_reader import FileReader
@@ -290,6 +291,7 @@ class _OverwriteRun:
                 "command again"
             )
         ts = self._pd.tso()
+        announcer = Announcer(part.stores, self._scope.tables, ts)
         loading: deque[Future[None]] = deque()
         with (
             self._warn_if_interrupted(),
@@ -303,12 +305,13 @@ class _OverwriteRun:
                 split_regions(part.stores, [_first_key(files[-1])])
                 loader.load_all(files)
 
-            for files in write_records(changes, ts, folder, PIECE_BYTES):
+            for files in write_records(announcer.announced(changes), ts, folder, PIECE_BYTES):
                 loading.append(threads.submit(load, files))
                 if len(loading) >= jobs:
                     loading.popleft().result()
             for future in loading:
                 future.result()
+            announcer.finish()
         return ts
 
 

@@ -131,15 +131,6 @@ def test_the_base_must_be_of_the_same_cluster_and_within_the_log(tmp_path):
         pass
 
 
-def test_an_import_gives_a_note(tmp_path):
-    br_backup(tmp_path / "repo/a", {"__TiDB_BR_Temporary_mysql.tidb_import_jobs": 5}, 10)
-    log = LogWriter(tmp_path / "log", 5)
-    log.put(row_key(5, 1), b"job", 11, 12)
-    log.finish(20)
-    with from_log(tmp_path, 15) as history:
-        assert "IMPORT INTO" in history.notes[0]
-
-
 @pytest.mark.parametrize("is_incremental", [False, True])
 def test_the_net_difference_skips_equal_values(tmp_path, is_incremental):
     backup(tmp_path / "a", 10, {5: {1: b"a", 2: b"same", 3: LONG, 9: b"a"}}, auto_inc_id=1)

@@ -1,0 +1,170 @@
+"""No command gives wrong rows with exit code 0 if a real log lacks ingested or filtered rows."""
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster import Cluster, Settings
+from tests.integration.tools import bkctl, br, run_bkctl
+
+pytestmark = pytest.mark.cluster
+
+DB = "ingested"
+SHAPES = {
+    "key": "id INT PRIMARY KEY, k INT, v INT",
+    "index": "id INT PRIMARY KEY, k INT, v INT, KEY (k)",
+    "auto": "id INT PRIMARY KEY AUTO_INCREMENT, k INT, v INT",
+    "heap": "id INT, k INT, v INT",
+}
+# More keys than `restore --as-new` writes in a transaction.
+MANY = 50_001
+
+
+class Site:
+    """A cluster's session, and the log and the repository of one task."""
+
+    def __init__(self, cluster, sql, home: Path) -> None:
+        self.cluster, self.sql, self.home = cluster, sql, home
+        self.source = "--storage", home / "backups", "--log", home / "log"
+        self.target = "--pd", cluster.pd, "--tidb", cluster.tidb
+
+    def back_up(self) -> None:
+        stores = *self.cluster.db_options, "--pd", self.cluster.pd
+        bkctl("backup", *stores, *self.source[:2], "--filter", f"{DB}.*")
+
+    def commit(self, *statements: str) -> int:
+        self.sql.run("BEGIN")
+        txn = self.sql.number("SELECT @@tidb_current_ts")
+        for statement in (*statements, "COMMIT"):
+            self.sql.run(statement)
+        return txn
+
+    def flush(self) -> None:
+        end, folder = self.sql.tso(), self.home / "log/v1/global_checkpoint"
+        self.cluster.wait_for(
+            "the log's checkpoint",
+            lambda: any(
+                int.from_bytes(f.read_bytes(), "little") > end for f in folder.glob("*.ts")
+            ),
+        )
+
+    def rows(self, table: str) -> list:
+        return sorted(self.sql.run(f"SELECT * FROM {table}"))
+
+    def undo(self, txn: int, *options: object, code: int) -> str:
+        words = *self.source, "--txn", txn, "--tidb", self.cluster.tidb, "--apply", *options
+        done = run_bkctl("undo", *words, exit_code=code)
+        return done.stdout + done.stderr
+
+    def export(self, table: str, code: int) -> str:
+        words = *self.source, "--filter", f"{DB}.{table}", "--to", self.home / "rows", "--dry-run"
+        return run_bkctl("export", *words, exit_code=code).stderr
+
+    def after_gc(self, txn: int) -> tuple[object, ...]:
+        """Return the options for a cluster whose GC has just passed a transaction's start."""
+        return "--pd", self.cluster.pd, "--gc-safe-point", txn + 1
+
+
+@pytest.fixture(scope="module")
+def cluster(release, tmp_path_factory):
+    release.program("br")
+    with Cluster(tmp_path_factory.mktemp("cluster"), release, Settings()) as started:
+        started.start()
+        yield started
+
+
+@contextlib.contextmanager
+def logged(cluster, home: Path, *options: str):
+    """Create a table `old_*` with rows and an empty one of each shape, and start a log task."""
+    with cluster.sql() as sql:
+        sql.run(f"CREATE DATABASE {DB}")
+        sql.run(f"USE {DB}")
+        for name, columns in SHAPES.items():
+            sql.run(f"CREATE TABLE old_{name} ({columns})")
+            sql.run(f"CREATE TABLE empty_{name} ({columns})")
+            sql.insert(f"old_{name}", [(n, n, n) for n in (1, 2, 3)])
+        br(cluster, "log", "start", "--task-name", DB, "-s", f"local://{home}/log", *options)
+        try:
+            yield Site(cluster, sql, home)
+        finally:
+            br(cluster, "log", "stop", "--task-name", DB)
+            sql.run(f"DROP DATABASE {DB}")
+
+
+def test_imported_rows_are_not_deleted(cluster, tmp_path):
+    with logged(cluster, tmp_path) as site:
+        if b"-v8." not in site.sql.run("SELECT VERSION()")[0][0]:
+            pytest.skip("this version has no IMPORT INTO ... FROM SELECT")
+        site.back_up()
+        tables = [f"empty_{name}" for name in SHAPES]
+        for table in tables:
+            site.sql.run(f"IMPORT INTO {table} FROM SELECT * FROM old_key WITH disable_precheck")
+        for name in ("index", "auto", "heap"):
+            site.sql.run(f"CREATE TABLE new_{name} ({SHAPES[name]})")
+        healthy = [*(f"old_{name}" for name in SHAPES), "new_index", "new_auto", "new_heap"]
+        before = [site.rows(each) for each in (*tables, *healthy)]
+        site.flush()
+        insert = site.commit(*(f"INSERT INTO {each} VALUES (7, 7, 7)" for each in healthy))
+        update = site.commit(*(f"UPDATE {each} SET v = 0 WHERE id = 1" for each in tables))
+        site.flush()
+
+        site.export("old_*", 0)
+        site.export("new_*", 0)
+        site.undo(insert, code=0)
+        # A log has ingested rows only if TiKV happens to scan their Region again.
+        exported = run_bkctl("export", *site.source, "--filter", f"{DB}.empty_index",
+                             "--to", tmp_path / "all", exit_code=2)  # fmt: skip
+        assert "`empty_index` has rows that are in neither" in exported.stderr
+        assert "empty_key" in site.undo(update, code=8)
+        site.undo(update, *site.after_gc(update), code=8)
+        assert all(len(site.rows(each)) == 3 for each in tables)
+        site.undo(update, "--pd", cluster.pd, code=0)
+        assert [site.rows(each) for each in (*tables, *healthy)] == before
+
+
+def test_restores_of_bkctl_are_recorded(cluster, tmp_path):
+    with logged(cluster, tmp_path) as site:
+        site.sql.insert("empty_key", [(n, n, n) for n in range(MANY)])
+        site.back_up()
+        restore = "restore", *site.source[:2], "--pd", cluster.pd
+        renamed = "--filter", f"{DB}.old_key", "--rename", f"{DB}.old_key={DB}.restored"
+        bkctl(*restore, "--tidb", cluster.tidb, *renamed)
+        site.sql.run("UPDATE empty_key SET v = -1")
+        bkctl(*restore, "--as-new", "--filter", f"{DB}.empty_key", "--filter", f"{DB}.old_key")
+        site.flush()
+        update = site.commit("UPDATE empty_key SET v = 0 WHERE id = 5")
+        site.flush()
+
+        assert "restore --tidb loaded table" in site.export("restored", 2)
+        assert "restore --as-new loaded table" in site.export("empty_key", 2)
+        site.export("old_key", 0)
+        run_bkctl("get", f"{DB}.restored_r1", *site.source, exit_code=3)
+        assert "--as-new" in site.undo(update, code=8)
+        assert site.sql.number("SELECT v FROM empty_key WHERE id = 5") == 0
+
+
+def test_a_task_with_a_filter(cluster, tmp_path):
+    with logged(cluster, tmp_path, "--filter", f"{DB}.old_*") as site:
+        site.back_up()
+        site.sql.run("TRUNCATE TABLE old_key")
+        tables = ("old_index", "old_key", "empty_key")
+        txn = site.commit(*(f"INSERT INTO {each} VALUES (7, 7, 7)" for each in tables))
+        site.flush()
+
+        site.export("old_index", 0)
+        for table in tables[1:]:
+            assert f"may lack writes to table `{DB}`.`{table}`" in site.export(table, 2)
+        listed = run_bkctl("changes", *site.source, "--txn", txn, exit_code=8)
+        assert f"{DB}.empty_key" in listed.stderr
+        assert f"{DB}.empty_key" in site.undo(txn, code=8)
+        # Only PD knows that the task observes a table without writes.
+        site.export("old_auto", 2)
+        words = *site.source, "--pd", cluster.pd, "--filter", f"{DB}.old_auto"
+        bkctl("export", *words, "--to", tmp_path / "quiet")
+        said = site.undo(txn, *site.after_gc(txn), "--filter", f"{DB}.*", code=8)
+        assert (f"{DB}.old_key" in said, f"{DB}.old_auto" in said) == (True, False)
+
+        renamed = "--filter", f"{DB}.old_index", "--rename", f"{DB}.old_index={DB}.copy"
+        bkctl("restore", *site.source, "--at", txn + (1000 << 18), *site.target, *renamed)
+        assert site.sql.run("SELECT id FROM copy USE INDEX (k) WHERE k = 7") == [(b"7",)]
