@@ -35,7 +35,7 @@ def updated_columns(
     found: dict[int, list[str]] = {each: [] for each in txns.tolist()}
     images = [each.before or b"" for each in updates] + [each.after or b"" for each in updates]
     # The two row formats can encode the same value differently.
-    has_format_1 = not all(image[:1] == _FORMAT_2 for image in images)
+    has_format_1 = min(images) < _FORMAT_2
     try:
         with decoding(definition, [each.key for each in updates] * 2, images) as rows:
             for column in data_columns(definition.model):
