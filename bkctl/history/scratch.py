@@ -20,7 +20,13 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
         try:
             with contextlib.closing(sqlite3.connect(folder / "scratch.db")) as database:
                 database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-                yield database
+                # SQLite sorts in temporary files, and has one directory for them in a process.
+                quoted = str(folder).replace("'", "''") if str(folder).isprintable() else ""
+                database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
+                try:
+                    yield database
+                finally:
+                    database.execute("PRAGMA temp_store_directory = ''")
         except sqlite3.OperationalError as e:
             if "disk is full" in str(e):  # Python 3.10 does not provide SQLite's error codes
                 raise ran_out_of_space(folder, OSError(errno.ENOSPC, str(e))) from None

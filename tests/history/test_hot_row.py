@@ -16,7 +16,9 @@ from bkctl.history.scratch import scratch_database
 from bkctl.history.sources import log, write_records
 from bkctl.history.sources.joined import JoinedHistory
 from bkctl.history.undo import plan as planning
+from bkctl.history.undo import table_writes
 from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.survey import UndoRequest
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.log import part_reader, sorting
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
@@ -38,8 +40,8 @@ def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorting, "RUN_BYTES", 200_000)
     monkeypatch.setattr(sorting, "_BLOCK_BYTES", SIZE)
     monkeypatch.setattr(part_reader, "_CHUNK", 50_000)
-    for module in (log, planning):
-        monkeypatch.setattr(module, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(log, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(table_writes, "BATCH_BYTES", 100_000)
 
 
 def value(ts: int) -> bytes:
@@ -115,7 +117,7 @@ def test_undo_sums_up_later_writes(tmp_path: Path) -> None:
 
     def run() -> None:
         with scratch_database(tmp_path) as scratch:
-            plan, request = Plan(scratch), planning.UndoRequest(101, 1 << 20, overwrites=True)
+            plan, request = Plan(scratch), UndoRequest(frozenset({101}), 1 << 20, overwrites=True)
             planning.plan_undo(history, None, request, plan, lambda table: "")
             [step] = plan.steps()
             assert step.counted_as == "overwritten"

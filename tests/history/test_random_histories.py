@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from bkctl.history.undo import plan
+from bkctl.history.undo import decide
 from tests.export import mariadb
 from tests.history.random import model
 from tests.history.random.rounds import Round
@@ -24,6 +24,8 @@ def test_changes_and_undo_agree_with_the_model(monkeypatch: pytest.MonkeyPatch) 
         database = SimulatedDatabase(server, made)
         for seed in range(rounds(8, 80)):
             # With a low limit, every row is planned as a hot row is.
-            monkeypatch.setattr(plan, "MOST_VERSIONS", (4096, 2, 3)[seed % 3])
+            monkeypatch.setattr(decide, "_MOST_ENTRIES", (32, 3)[seed % 3 == 1])
+            monkeypatch.setattr(decide, "_RECENT_ENTRIES", (16, 2)[seed % 3 == 1])
             counts += Round(database, made, seed).run()
     assert all(counts[kind] for kind in model.KINDS), counts
+    assert counts["plain"] > counts["histories"] / 4, counts

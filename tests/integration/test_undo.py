@@ -122,7 +122,7 @@ def test_accident_is_found_and_undone(cluster, origin, accident):
 
         listed = run_bkctl("changes", *source, "--start-ts", since).stdout
         assert [line.split()[2] for line in listed.splitlines() if line.startswith("*")] == [txn]
-        script = run_bkctl("undo", *source, "--txn", txn).stdout
+        script = run_bkctl("undo", *source, "--txn", txn, exit_code=8).stdout
         assert script.count(";\n") > ROWS / 2
         apply = ("undo", *source, "--txn", txn, "--tidb", cluster.tidb, "--apply", "--json")
         result = json.loads(run_bkctl(*apply, exit_code=8).stdout)
@@ -139,7 +139,7 @@ def test_accident_is_found_and_undone(cluster, origin, accident):
         assert sql.run(f"SELECT * FROM {table} ORDER BY id") == rows
 
 
-def test_undo_does_not_cascade(cluster):
+def test_parent_with_a_later_child_is_not_deleted(cluster):
     if cluster.release.version < (6, 6):
         pytest.skip("this version does not enforce foreign keys")
     with cluster.sql() as sql:
@@ -154,9 +154,8 @@ def test_undo_does_not_cascade(cluster):
         apply = ("undo", "--pd", cluster.pd, "--txn", txn, "--tidb", cluster.tidb, "--apply")
         # The foreign key check has locked the parent.
         assert "was locked" in run_bkctl(*apply, exit_code=8).stdout
-        done = run_bkctl(*apply, "--overwrite")
-        assert "from shop.child to shop.parent" in done.stderr
-        assert sql.run("SELECT * FROM shop.parent") == []
+        assert "foreign key refer" in run_bkctl(*apply, "--overwrite", exit_code=8).stdout
+        assert sql.run("SELECT * FROM shop.parent") == [(b"1",)]
         assert sql.run("SELECT * FROM shop.child") == [(b"1", b"1")]
 
 

@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
 
 HELP = """\
-Reverts the transaction --txn, or all commits after --start-ts and up to --end-ts. Only the columns
+Reverts the transactions --txn, or all commits after --start-ts and up to --end-ts. Only the columns
 that they changed are reset, and only where nobody has written them since. Other rows are conflicts,
-which are listed and left alone. The sources are those of bkctl changes.
+which are listed and left alone, with the rows that depend on them. The sources are those of bkctl
+changes.
 
 Without --apply, nothing is changed: the SQL is printed for review. With --apply, it runs in small
 transactions, and other clients can keep writing. Each statement checks the values that it expects.
-After an interruption, repeat the command. Foreign keys are not checked, and do not cascade.
+After an interruption, repeat the command.
 
 \b
 Example:
@@ -48,8 +49,8 @@ Example:
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
-4 transaction locks; 5 a backup is corrupt; 8 tables were left out, or
-conflicts remain after --apply; 129/130/143 interrupted.
+4 transaction locks; 5 a backup is corrupt; 8 the undo leaves rows or tables
+alone, and lists them; 129/130/143 interrupted.
 """
 
 TiDb = Annotated[
@@ -70,6 +71,13 @@ Overwrite = Annotated[
         "--overwrite", help="Revert conflicting rows too, which discards the later writes to them."
     ),
 ]
+AllOrNothing = Annotated[
+    bool,
+    typer.Option(
+        "--all-or-nothing",
+        help="Revert everything in one transaction, and write nothing if there is any conflict.",
+    ),
+]
 _INCOMPLETE = 8
 
 
@@ -80,6 +88,7 @@ def undo(
     tidb: TiDb = None,
     apply: Apply = False,
     overwrite: Overwrite = False,
+    all_or_nothing: AllOrNothing = False,
     login: TidbLogin,
     sources: HistorySources,
     output: Output,
@@ -102,21 +111,25 @@ def undo(
             log.warning("note", note)
         for table, reason in plan.left_out.items():
             log.warning("left_out", f"table {table}: it is left out, because {reason}")
-        if apply and sql is not None:
-            _apply(sql, plan)
+        if all_or_nothing and not plan.is_exact:
+            plan.withdraw()
+        elif apply and sql is not None:
+            _apply(sql, plan, is_atomic=all_or_nothing)
         if output.json:
             reports.print_undo_json(plan)
         elif apply:
             reports.print_result(Page.of_stdout(), plan)
         else:
-            reports.print_script(plan, title)
+            reports.print_script(plan, title, is_atomic=all_or_nothing)
             for line in reports.summary_lines(plan, is_applied=False):
                 log.info("summary", line)
         if not plan.counts and not plan.left_out:
             log.info("summary", "no selected row differs between the two times")
+        elif all_or_nothing and not plan.is_exact:
+            log.warning("note", "nothing was changed, because not all rows can be reverted")
         elif not apply:
             log.info("summary", "nothing was changed; add --apply to run the statements")
-        if plan.left_out or (apply and plan.total("conflicts")):
+        if not plan.is_exact:
             raise typer.Exit(_INCOMPLETE)
 
 
@@ -129,7 +142,7 @@ def _check_options(
             raise UsageError(f"{name} is accepted only on the command line, as --{name}")
     if apply and tidb is None:
         raise UsageError("--apply requires --tidb HOST:PORT, the server that runs the statements")
-    if selection.txn is None and selection.end_ts is None:
+    if not selection.txns and selection.end_ts is None:
         raise UsageError("specify --txn ID, or both --start-ts and --end-ts")
     if apply and any(isinstance(ts, FromClock) for ts in (selection.start_ts, selection.end_ts)):
         raise UsageError(
@@ -149,7 +162,8 @@ def _make_plan(
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
     from bkctl.history.undo.live_table import describe_difference
-    from bkctl.history.undo.plan import UndoRequest, plan_undo
+    from bkctl.history.undo.plan import plan_undo
+    from bkctl.history.undo.survey import UndoRequest
 
     start_ts, recently = selection.checked_start(), parse_timestamp("-10s")
     with contextlib.ExitStack() as stack:
@@ -165,11 +179,10 @@ def _make_plan(
                 f"{history.end_ts} ({format_ts(history.end_ts)})"
             )
         check_live = partial(describe_difference, sql) if sql else lambda table: ""
-        request = UndoRequest(selection.txn, end_ts, overwrite)
+        request = UndoRequest(selection.txns, end_ts, overwrite)
         plan_undo(history, wanted, request, plan, check_live)
         plan.notes += history.notes
-        if selection.txn is not None and not plan.counts and not plan.left_out:
-            raise selection.not_found(history.end_ts)
+        selection.check_found(plan.found_txns, history.end_ts)
     if sources.log.log_url is not None and plan.total("delete"):
         plan.notes.append(
             "a log backup does not have rows that were ingested after the base backup, as by TiDB "
@@ -180,18 +193,23 @@ def _make_plan(
             f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
             "if it left another value. With --pd, alone or with --log, all later writes are seen"
         )
-    if selection.txn is not None:
-        return f"Undo of transaction {selection.txn}"
+    if selection.txns:
+        noun = "transaction" if len(selection.txns) == 1 else "transactions"
+        return f"Undo of {noun} {', '.join(map(str, sorted(selection.txns)))}"
     last = min(end_ts, history.end_ts)
     return f"Undo of the commits after {format_ts(history.start_ts)} up to {format_ts(last)}"
 
 
-def _apply(sql: SqlClient, plan: Plan) -> None:
+def _apply(sql: SqlClient, plan: Plan, *, is_atomic: bool) -> None:
     from bkctl.history.undo.apply import Applier
 
     total = sum(map(plan.total, ("delete", "update", "insert")))
     try:
-        Applier(sql, plan, _progress(total)).run()
+        applier = Applier(sql, plan, _progress(total))
+        if is_atomic:
+            applier.run_atomically()
+        else:
+            applier.run()
     except SqlError as e:
         raise ClusterError(
             f"{e}; the undo is incomplete. Repeat the command to revert the remaining rows"

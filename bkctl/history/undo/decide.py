@@ -1,111 +1,300 @@
-"""Decides what becomes of one row when a change is reverted and later writes are kept.
+"""Decides what becomes of one row when the selected writes are reverted and later ones are kept.
 
-    the change   nobody wrote the row since   somebody did
-    insert       delete the row               conflict
-    delete       insert the row again         conflict
-    update       reset the changed columns    reset those that nobody wrote; the others conflict
+    the selected write     nobody wrote the row since   somebody did
+    inserted the row       delete the row               conflict
+    deleted the row        insert the row again         conflict
+    updated or moved it    reset the changed columns    reset those that nobody wrote
+    may have moved it      restore the entire row       conflict
 
-A value that is already as it was before the change is never a conflict, so a second run finds
-nothing to do.
+The writes to each column form a stack, and so do the writes that replace the entire row. A write of
+an earlier undo pops what it has reverted. Any other write is pushed, even if it restores an old
+value: `balance - 10` after `balance + 10` is a later write.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence, Set
+from enum import IntEnum
 
 from msgspec import Struct
 
 Row = tuple[str, ...]
-"""A row's values as SQL literals, which are equal only if the values are."""
+"""A row's values as SQL literals, which are equal only if the values are, and last its place."""
 
 WRITTEN_AGAIN = "the column was written again"
 MAYBE_WRITTEN = "the row was locked or written with the same values"
 ROW_CHANGED = "the row was changed"
 ROW_DELETED = "the row was deleted"
 INSERTED_AGAIN = "the key was inserted again"
+MAYBE_MOVED = "the row was written again, and a transaction may have given its key to another row"
+
+_MOST_ENTRIES, _RECENT_ENTRIES = 32, 16
+
+
+class Author(IntEnum):
+    """Whose write it is: of a transaction to revert, of another one, or of an earlier undo."""
+
+    SELECTED = 0
+    OTHER = 1
+    UNDO = 2
+
+
+class Write(Struct, frozen=True, gc=False):
+    """A write to a row. It `is_uncertain` if `before` and `after` may be different rows."""
+
+    ts: int
+    author: int
+    before: Row | None
+    after: Row | None
+    is_uncertain: bool = False
+    doubt: str = ""
 
 
 class Decision(Struct, frozen=True):
-    """The row as it should be, or None for no row; and why the columns `conflicting` conflict."""
+    """The row as it should be, or None for no row; and why the columns `conflicting` conflict.
+
+    - `is_settled`: another client has already deleted the row, or inserted it as it was.
+    - `is_uncertain`: the row may be reverted only if none of its columns is written meanwhile.
+    - `kept`: the other columns, which were written later and keep their values.
+    """
 
     wanted: Row | None
     reason: str = ""
     conflicting: Sequence[int] = ()
+    is_settled: bool = False
+    is_uncertain: bool = False
+    kept: Sequence[int] = ()
 
 
-class LaterWrites(Struct, gc=False):
-    """What the transactions after a change did to its row, in a size that does not grow with them.
+class _Entry(Struct, frozen=True, gc=False):
+    """A write and the row before it, which is () if the entry stands for several writes."""
 
-    - `current`: the row after the last write, or at first after the change.
-    - `had_row`, `lacked_row`: whether any write left a row, and whether any left none.
-    - `had_repeat`: whether a write left the row's values as they were.
-    - `written`: the columns that a write changed.
+    ts: int
+    is_selected: bool
+    previous: Row | None
+    is_uncertain: bool = False
+    is_delete: bool = False
+
+
+class RowHistory:
+    """The writes to one row, in a size that does not grow with their number.
+
+    `before` is the row before the first selected write, which was committed at `since`, and
+    `after` the row after the last one. `since` is 0 if no write is selected.
     """
 
-    current: Row | None
-    had_row: bool = False
-    lacked_row: bool = False
-    had_repeat: bool = False
-    written: frozenset[int] = frozenset()
+    def __init__(self, automatic: Set[int]) -> None:
+        """`automatic` are the ON UPDATE columns, which keep later values without a conflict."""
+        self.before: Row | None = None
+        self.after: Row | None = None
+        self.current: Row | None = None
+        self.since = 0
+        self._automatic = automatic
+        self._columns: dict[int, list[_Entry]] = defaultdict(list)
+        self._whole: list[_Entry] = []
+        self._locked_at = 0
+        self._doubt = ""
 
-    def add(self, row: Row | None) -> None:
-        """Record the row after the next write.
+    def add(self, write: Write) -> None:
+        """Record the next write."""
+        is_selected = write.author == Author.SELECTED
+        if is_selected:
+            if not self.since:
+                self.since, self.before = write.ts, write.before
+            self.after, self._doubt = write.after, self._doubt or write.doubt
+        elif self.since and write.author == Author.OTHER:
+            self._drop_void()
+        if self.since and write.author == Author.UNDO:
+            self._take_back(write)
+        elif self.since:
+            self._push(write, is_selected=is_selected)
+        self.current = write.after
 
-        A transaction that only locked the row repeats the previous image, because an UPDATE that
-        sets the same values leaves nothing else.
-        """
-        old, self.current = self.current, row
-        if row is None:
-            self.lacked_row = True
+    def add_lock(self, ts: int) -> None:
+        """Record a lock, which is all that an UPDATE leaves if it sets the same values."""
+        self._locked_at = ts
+
+    def decide(self, *, overwrites: bool) -> Decision:
+        """Decide how to revert the row. With `overwrites`, conflicting values are reset too."""
+        self._drop_void()
+        current = self.current
+        if self._doubt:
+            return Decision(current, self._doubt, self._everything())
+        if first := next((each for each in self._whole if each.is_selected), None):
+            return self._decide_replaced(first, overwrites)
+        return self._decide_columns(current, 1 << 64, overwrites)
+
+    @property
+    def has_doubt(self) -> bool:
+        """Whether the source does not know what the row was before, so it cannot be overwritten."""
+        return bool(self._doubt)
+
+    def _everything(self) -> list[int]:
+        return list(range(len(self.before or self.after or self.current or ())))
+
+    def _push(self, write: Write, *, is_selected: bool) -> None:
+        old, new = write.before, write.after
+        entry = _Entry(write.ts, is_selected, old, write.is_uncertain, new is None)
+        if old is None or new is None or write.is_uncertain:
+            if old or new:
+                _append(self._whole, entry)
+        elif old != new:
+            for n in _differing(old, new):
+                _append(self._columns[n], entry)
+        elif not is_selected:
+            self._locked_at = write.ts
+
+    def _take_back(self, write: Write) -> None:
+        """Pop the writes that an earlier undo has reverted."""
+        old, new = write.before, write.after
+        replaced_at = self._whole[-1].ts if self._whole else 0
+        if old and new and old != new and self._can_reset(old, new, replaced_at, write.ts):
+            self._take_back_columns(write, old, new, replaced_at)
             return
-        self.had_row = True
-        if row == old:
-            self.had_repeat = True
-        elif old is not None:
-            self.written = self.written.union(_differing(old, row))
+        for entry in reversed(self._whole):
+            start = entry.previous
+            if start == new or (start and new and self._can_reset(start, new, 0, entry.ts)):
+                self._rewind(entry.ts)
+                if start and new:
+                    self._take_back_columns(write, start, new, 0)
+                return
+        if old and new and not write.is_uncertain:
+            self._take_back_columns(write, old, new, replaced_at)
+        else:
+            self._push(write, is_selected=False)
+
+    def _can_reset(self, old: Row, new: Row, since: int, until: int) -> bool:
+        """Return whether reverting writes to columns between two times can make `new` of `old`."""
+        columns = (n for n in _differing(old, new) if n not in self._automatic)
+        entries = (self._entry_with(n, new[n], until) for n in columns)
+        return all(each and each.ts > since for each in entries)
+
+    def _take_back_columns(self, write: Write, old: Row, new: Row, replaced_at: int) -> None:
+        for n in _differing(old, new):
+            if entry := self._entry_with(n, new[n], write.ts):
+                _pop_from(self._columns[n], entry.ts)
+            if entry is None or entry.ts < replaced_at:
+                _append(self._columns[n], _Entry(write.ts, False, old))
+
+    def _entry_with(self, n: int, value: str, until: int) -> _Entry | None:
+        """Return the last write before `until` that replaced a value of a column."""
+        stack = (each for each in reversed(self._columns.get(n, ())) if each.ts < until)
+        return next((each for each in stack if each.previous and each.previous[n] == value), None)
+
+    def _rewind(self, ts: int) -> None:
+        for stack in (self._whole, *self._columns.values()):
+            _pop_from(stack, ts)
+
+    def _drop_void(self) -> None:
+        """Forget the latest selected writes if they cancel each other."""
+        current, stacks = self.current, [self._whole, *self._columns.values()]
+        if len(run := _selected_run(self._whole)) > 1:
+            is_plain = not any(each.is_uncertain for each in run)
+            is_alone = not any(_has_other_after(stack, run[0].ts) for stack in stacks)
+            if is_plain and is_alone and run[0].previous == current:
+                self._rewind(run[0].ts)
+        replaced_at = self._whole[-1].ts if self._whole else 0
+        for n, stack in self._columns.items():
+            run = _selected_run(stack)
+            old = run[0].previous if len(run) > 1 and run[0].ts > replaced_at else None
+            if current and old and old[n] == current[n]:
+                _pop_from(stack, run[0].ts)
+
+    def _decide_replaced(self, first: _Entry, overwrites: bool) -> Decision:
+        """Decide for a row that a selected write has inserted, deleted, or may have replaced."""
+        current, reverted = self.current, self._decide_columns(first.previous, first.ts, overwrites)
+        is_uncertain = any(each.is_uncertain for each in self._whole if each.ts >= first.ts)
+        stacks = (self._whole, *self._columns.values())
+        is_written = any(_has_other_after(stack, first.ts) for stack in stacks)
+        if not is_written and (self._locked_at < first.ts or current is None):
+            return Decision(
+                reverted.wanted, reverted.reason, reverted.conflicting, is_uncertain=is_uncertain
+            )
+        if is_uncertain:
+            reason = MAYBE_MOVED if is_written else MAYBE_WRITTEN
+        elif current == reverted.wanted and not reverted.reason:
+            return Decision(current, is_settled=True)
+        elif first.is_delete:
+            reason = INSERTED_AGAIN
+        else:
+            reason = ROW_CHANGED if is_written else MAYBE_WRITTEN
+        return Decision(reverted.wanted if overwrites else current, reason, self._everything())
+
+    def _decide_columns(self, row: Row | None, until: int, overwrites: bool) -> Decision:
+        """Decide which of the writes to columns before `until` to revert in `row`."""
+        others = [each for each in self._whole if each.ts < until]
+        if row is None:
+            firsts = ((n, _first_selected(stack)) for n, stack in sorted(self._columns.items()))
+            if not (changed := [n for n, first in firsts if first and first.ts < until]):
+                return Decision(None)
+            reason = MAYBE_MOVED if any(each.is_uncertain for each in others) else ROW_DELETED
+            return Decision(self.before if overwrites else None, reason, changed)
+        replaced_at = others[-1].ts if others else 0
+        wanted, reason = list(row), ""
+        conflicting: list[int] = []
+        kept: list[int] = []
+        for n, whole_stack in sorted(self._columns.items()):
+            stack = [each for each in whole_stack if each.ts < until]
+            first = _first_selected(stack)
+            if first is None or not first.previous:
+                kept += [n] if stack and n not in self._automatic else []
+                continue
+            if replaced_at > first.ts:
+                is_moved = any(each.is_uncertain and each.ts > first.ts for each in others)
+                cause = MAYBE_MOVED if is_moved else INSERTED_AGAIN
+            elif _has_other_after(stack, first.ts):
+                cause = WRITTEN_AGAIN
+            else:
+                cause = MAYBE_WRITTEN if self._locked_at > first.ts else ""
+            if cause and n not in self._automatic:
+                reason = cause
+                conflicting.append(n)
+            if not cause or (overwrites and n not in self._automatic):
+                wanted[n] = first.previous[n]
+        if reason and _first_selected(self._columns.get(len(row) - 1, ())):
+            # A row's key and its place must agree, so a moved row is not reverted in part.
+            return Decision(self.before if overwrites else row, reason, self._everything())
+        return Decision(tuple(wanted), reason, conflicting, kept=kept)
 
 
-def decide(
-    before: Row | None,
-    after: Row | None,
-    later: LaterWrites,
-    automatic: Set[int],
-    *,
-    overwrites: bool,
-) -> Decision:
-    """Decide how to revert the change of a row from `before` to `after`.
-
-    `automatic` are the columns with ON UPDATE CURRENT_TIMESTAMP, which keep a later value without a
-    conflict. With `overwrites`, conflicting values are reset too.
-    """
-    current = later.current
-    if before is not None and after is not None:
-        return _decide_update(before, after, later, automatic, overwrites)
-    is_untouched = not later.had_row and (after is None or not later.lacked_row)
-    if is_untouched or current == before:
-        return Decision(before)
-    if after is None:
-        reason = INSERTED_AGAIN
+def _append(stack: list[_Entry], entry: _Entry) -> None:
+    """Push an entry. Of the old ones, keep the first selected one, and that others followed it."""
+    stack.append(entry)
+    if len(stack) <= _MOST_ENTRIES:
+        return
+    old, summary = stack[:-_RECENT_ENTRIES], list[_Entry]()
+    if first := _first_selected(old):
+        later = [each for each in old if each.ts > first.ts]
+        summary.append(first)
+        if later:
+            is_selected = all(each.is_selected for each in later)
+            is_uncertain = any(each.is_uncertain for each in later)
+            summary.append(_Entry(later[-1].ts, is_selected, (), is_uncertain))
     else:
-        reason = ROW_CHANGED if later.lacked_row or later.written else MAYBE_WRITTEN
-    return Decision(before if overwrites else current, reason, range(len(before or after or ())))
+        summary.append(_Entry(old[-1].ts, False, (), any(each.is_uncertain for each in old)))
+    stack[:-_RECENT_ENTRIES] = summary
 
 
-def _decide_update(
-    before: Row, after: Row, later: LaterWrites, automatic: Set[int], overwrites: bool
-) -> Decision:
-    changed, current = _differing(before, after), later.current
-    if current is None:
-        return Decision(before if overwrites else None, ROW_DELETED, changed)
-    reason, written = WRITTEN_AGAIN, later.written
-    if later.lacked_row or later.had_repeat:
-        reason = INSERTED_AGAIN if later.lacked_row else MAYBE_WRITTEN
-        written = frozenset(range(len(after)))
-    pending = [n for n in changed if current[n] != before[n]]
-    conflicting = [n for n in pending if n in written and n not in automatic]
-    reset = {n for n in pending if n not in written or (overwrites and n in conflicting)}
-    wanted = tuple(before[n] if n in reset else value for n, value in enumerate(current))
-    return Decision(wanted, reason if conflicting else "", conflicting)
+def _pop_from(stack: list[_Entry], ts: int) -> None:
+    while stack and stack[-1].ts >= ts:
+        stack.pop()
+
+
+def _first_selected(stack: Sequence[_Entry]) -> _Entry | None:
+    return next((each for each in stack if each.is_selected), None)
+
+
+def _has_other_after(stack: Sequence[_Entry], ts: int) -> bool:
+    return any(each.ts > ts and not each.is_selected for each in stack)
+
+
+def _selected_run(stack: Sequence[_Entry]) -> Sequence[_Entry]:
+    """Return the selected entries at the top of a stack."""
+    start = len(stack)
+    while start and stack[start - 1].is_selected:
+        start -= 1
+    return stack[start:]
 
 
 def _differing(one: Row, other: Row) -> list[int]:

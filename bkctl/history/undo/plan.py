@@ -1,63 +1,38 @@
-"""Plans the undo of a transaction or a time range from the history of the changed rows."""
+"""Plans the undo of some transactions or a time range from the history of the changed rows.
+
+survey         which tables the selected transactions have changed
+moves          which writes belong to the same row, although its key has changed
+decide         what each row should be
+dependencies   which rows can be reverted only together, or not at all
+statements     the SQL for them
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import count, groupby
+from operator import attrgetter
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows, select_tables
-from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History
+from bkctl.history.changes import select_tables
+from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
-from bkctl.history.undo.decide import LaterWrites, Row, decide
-from bkctl.history.undo.statements import TableStatements
-from bkctl.history.undo.steps import Conflict, Plan
-from bkctl.tidb.schema.table_info import read_foreign_keys
+from bkctl.history.undo import moves, table_writes
+from bkctl.history.undo.constraints import Constraints
+from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_DELETED, Author, Decision, RowHistory
+from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
+from bkctl.history.undo.marks import marked_transactions
+from bkctl.history.undo.statements import TableStatements, condition_of, key_of
+from bkctl.history.undo.steps import Conflict, LaterWrite, Plan, Step
+from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
+from bkctl.history.undo.table_writes import RowWrite, TableWrites
+from bkctl.history.undo.whereabouts import Whereabouts
 from bkctl.tidb.table_filter import TableFilter
 
-
-class UndoRequest(Struct, frozen=True):
-    """What to revert: the commits up to `end_ts`, or only those of the transaction `txn`."""
-
-    txn: int | None
-    end_ts: int
-    overwrites: bool = False
-
-
-class _Affected(Struct, gc=False):
-    """A changed row: its images before the change, after it, and after each later write.
-
-    Of a hot row, `images` has only the last later writes. The others are summed up in `later`, and
-    `where` is then the condition that selected the row after them.
-    """
-
-    key: bytes
-    commit_ts: int
-    images: list[bytes | None]
-    was_written_again: bool = False
-    later: LaterWrites | None = None
-    where: str = ""
-
-
-class _PossibleMoves:
-    """Notices deletes and inserts of one table, which may be the two halves of a key change."""
-
-    def __init__(self) -> None:
-        self._kinds: set[bool] = set()
-        self._has_later_write = False
-
-    def add(self, rows: Iterable[_Affected]) -> None:
-        for row in rows:
-            before, after = row.images[:2]
-            if before is None or after is None:
-                self._kinds.add(before is None)
-                self._has_later_write |= row.was_written_again
-
-    @property
-    def were_written_again(self) -> bool:
-        return len(self._kinds) == 2 and self._has_later_write
+_POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
+_FORMER_KEY = "the row that had this key now has another one, and is listed under it"
 
 
 def plan_undo(
@@ -72,161 +47,186 @@ def plan_undo(
     `check_live` returns why the running TiDB's table differs from its newest known definition.
     """
     tables = physical_tables(history, wanted, with_foreign_keys=True)
-    # TRUNCATE and PARTITION BY replace a table by another one of the same name.
-    by_name: dict[str, list[PhysicalTable]] = {}
-    for table in select_tables(history, tables, wanted):
-        by_name.setdefault(table.definitions[-1].info.full_name, []).append(table)
-    for name, parts in by_name.items():
-        # A row can move between partitions, so a table is reverted entirely or not at all.
-        reasons = (_find_obstacle(history, part, request, check_live) for part in parts)
-        if reason := next(filter(None, reasons), ""):
-            plan.left_out[name] = reason
-            continue
-        moves = _PossibleMoves()
-        for part in parts:
-            for batch in _batches(_affected_rows(history, part, request, with_later=True)):
-                _plan_rows(TableStatements(part), batch, request, plan)
-                moves.add(batch)
-        if moves.were_written_again:
-            plan.notes.append(
-                f"table {name}: the change both deleted and inserted rows, and some of them were "
-                "written again. If it changed primary keys or moved rows between partitions, check "
-                "those rows: the delete and the insert are reverted independently"
-            )
+    changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
+    for name, parts in surveyed.items():
+        found = survey(history, parts, request, check_live)
+        plan.found_txns |= found.txns
+        if found.obstacle:
+            plan.left_out[name] = found.obstacle
+        elif found.is_changed:
+            changed[name] = parts
+    if changed:
+        _Planner(history, tables, request, plan).run(changed)
     if history.lacks_imports and plan.total("delete"):
         raise UsageError(
             "cannot undo from this log backup: IMPORT INTO ran after the base backup, and an "
             "updated imported row would be deleted as if it had been inserted. Use a backup that "
             "was taken after the import, or use only --pd or --db"
         )
-    plan.order_handovers()
-    plan.notes += _foreign_key_notes(tables, plan)
 
 
-def _affected_rows(
-    history: History, table: PhysicalTable, request: UndoRequest, *, with_later: bool
-) -> Iterator[_Affected]:
-    for row in changed_rows(history, table):
-        value, size = row.before, 0
-        found: _Affected | None = None
-        for version in row.versions:
-            before, value = value, value if version.is_lock else version.value
-            if version.commit_ts <= request.end_ts and request.txn in (None, version.start_ts):
-                if version.is_lock:
-                    continue
-                if found is None:
-                    found = _Affected(row.key, version.commit_ts, [before, value])
-                else:
-                    found = _Affected(row.key, found.commit_ts, [found.images[0], value])
-            elif with_later and found is not None and found.images[0] != found.images[1]:
-                found.images.append(value)
-                found.was_written_again |= value != found.images[1]
-                size += len(value or b"")
-                if size > MOST_BYTES or len(found.images) > MOST_VERSIONS:
-                    [(found.where, _, _, found.later)] = _decoded(TableStatements(table), [found])
-                    del found.images[2:]
-                    size = 0
-        if found is not None and found.images[0] != found.images[1]:
-            yield found
+class _Planner:
+    def __init__(
+        self, history: History, tables: Sequence[PhysicalTable], request: UndoRequest, plan: Plan
+    ) -> None:
+        self._history, self._request, self._plan = history, request, plan
+        self._tables, self._references = by_name(tables), references(tables)
+        self._marked = marked_transactions(history)
+        plan.database.executescript(f"{table_writes.SCHEMA}; {moves.SCHEMA}")
+        self._dependencies = Dependencies(plan.database)
+        self._whereabouts = Whereabouts(plan.database)
+        self._statements: dict[str, TableStatements] = {}
+        self._ids = count(1)
 
-
-def _decoded(
-    sql: TableStatements, batch: Sequence[_Affected]
-) -> Iterator[tuple[str, Row | None, Row | None, LaterWrites]]:
-    """Yield each row's condition, its values before and after the change, and the later writes."""
-    present = [(row.key, image) for row in batch for image in row.images if image is not None]
-    decoded = iter(sql.decode([key for key, _ in present], [image for _, image in present]))
-    for row in batch:
-        where, images = "", list[Row | None]()
-        for image in row.images:
-            where, values = (where, None) if image is None else next(decoded)
-            images.append(values)
-            if len(images) == 2:
-                where = row.where or where
-        before, after, *rest = images
-        later = row.later or LaterWrites(after)
-        for each in rest:
-            later.add(each)
-        yield where, before, after, later
-
-
-def _batches(rows: Iterable[_Affected]) -> Iterator[list[_Affected]]:
-    batch: list[_Affected] = []
-    count = size = 0
-    for row in rows:
-        batch.append(row)
-        count += len(row.images)
-        size += sum(len(image) for image in row.images if image)
-        if count >= BATCH_ROWS or size >= BATCH_BYTES:
-            yield batch
-            batch, count, size = [], 0, 0
-    if batch:
-        yield batch
-
-
-def _plan_rows(
-    sql: TableStatements, batch: Sequence[_Affected], request: UndoRequest, plan: Plan
-) -> None:
-    counts = plan.counts[sql.name]
-    for row, (where, before, after, later) in zip(batch, _decoded(sql, batch), strict=True):
-        if before == after:
-            continue  # only the encoding or a dropped column differs
-        current = later.current
-        decision = decide(before, after, later, sql.automatic, overwrites=request.overwrites)
-        if decision.reason:
-            described = sql.describe(decision.conflicting, before, after, current)
-            plan.add_conflict(
-                Conflict(sql.name, where, decision.reason, described, request.overwrites)
+    def run(self, changed: dict[str, list[PhysicalTable]]) -> None:
+        """Plan the undo of the `changed` tables, with regard to those that foreign keys link."""
+        for name, parts in changed.items():
+            self._plan.counts[name].clear()  # the table is listed even if nothing is left to do
+            self._read_table(parts, is_reverted=True)
+        self._read_relatives({name.lower() for name in changed})
+        for name in self._dependencies.excluded_cascades():
+            self._plan.left_out.setdefault(
+                name, "--filter excludes it, although a foreign key's cascade has changed its rows"
             )
-        if decision.wanted != current:
-            step = sql.step(row.key, where, after, current, decision.wanted)
-            if decision.reason:
-                step = replace(
-                    step, counted_as="overwritten" if request.overwrites else "conflicts"
-                )
-            if handover := sql.handover(current, decision.wanted):
-                plan.add_handover(step, handover)
-            else:
-                plan.add(step)
-            counts[step.action.name.lower()] += 1
-        elif not decision.reason:
-            counts["already_reverted"] += 1
+        verdicts = self._dependencies.resolve()
+        for group, members in groupby(verdicts, attrgetter("group")):
+            for part in [members] if group else ([each] for each in members):
+                self._plan.add_group(step for each in part for step in self._steps(each))
+        for table, where in self._whereabouts.candidates():
+            self._plan.add_conflict(Conflict(table, where, _POSSIBLE_KEY, []), is_counted=False)
 
+    def _read_relatives(self, changed: set[str]) -> None:
+        """Read the parents and children of the changed tables, and all that a cascade reached."""
+        tables = {name.lower(): parts for name, parts in self._tables.items()}
+        pending = [each.parent for each in self._references if each.child in changed]
+        pending += [each.child for each in self._references if each.parent in changed]
+        seen = set(changed)
+        while pending:
+            if (name := pending.pop()) in seen or name not in tables:
+                continue
+            seen.add(name)
+            if self._read_table(tables[name], is_reverted=False):
+                pending += [each.child for each in self._references if each.parent == name]
 
-def _find_obstacle(
-    history: History,
-    table: PhysicalTable,
-    request: UndoRequest,
-    check_live: Callable[[PhysicalTable], str],
-) -> str:
-    """Return why the changed rows of a table cannot be reverted, or "" if they can."""
-    first = table.definitions[0]
-    is_original = first.since <= history.start_ts
-    if table.until is None:
-        general = check_live(table)
-    else:
-        general = "it was dropped, truncated or repartitioned"
-        if request.txn is None and is_original and table.until <= request.end_ts:
-            return f"{general} in this time range, and undo does not revert DDL"
-    reasons = {each: table.describe_conversion(each) for each in table.definitions}
-    if not general and not any(reasons.values()) and is_original:
-        return ""
-    for row in _affected_rows(history, table, request, with_later=False):
-        if row.commit_ts < first.since and not history.is_net:
-            return "DDL copied its rows to a new partition or table in this time range"
-        if reason := general or reasons[first if history.is_net else table.at(row.commit_ts)]:
-            return reason
-    return ""
+    def _author(self, version: Version) -> Author:
+        if self._request.selects(version):
+            return Author.SELECTED
+        return Author.UNDO if version.start_ts in self._marked else Author.OTHER
 
+    def _read_table(self, parts: Sequence[PhysicalTable], *, is_reverted: bool) -> bool:
+        """Add a table's rows to the dependencies. Return whether any write to it is selected."""
+        live = [each for each in parts if each.until is None]
+        if not live:
+            return False
+        sql = TableStatements(live[0].definitions[-1])
+        self._statements[sql.name] = sql
+        writes = TableWrites(self._plan.database, sql)
+        for part in live:
+            writes.read(self._history, part, self._author)
+        constraints = Constraints(sql, self._references)
+        is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
+        moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
+        is_selected = False
+        for _, own in groupby(writes.by_row(), attrgetter("identity")):
+            is_selected |= self._add_row(writes, constraints, own, is_reverted=is_reverted)
+        return is_selected
 
-def _foreign_key_notes(tables: Sequence[PhysicalTable], plan: Plan) -> Iterator[str]:
-    changed = {name.lower() for name, counts in plan.counts.items() if counts}
-    definitions = {table.definitions[-1].info.id: table.definitions[-1] for table in tables}
-    for each in definitions.values():
-        for key in read_foreign_keys(each.info):
-            parent = f"{key.database.text or each.info.database.name}.{key.table.text}"
-            if key.is_enforced and changed & {parent.lower(), each.info.full_name.lower()}:
-                yield (
-                    f"the foreign key {key.name.text} from {each.info.full_name} to {parent} is "
-                    "not checked and does not cascade; later writes may leave rows without a parent"
-                )
+    def _add_row(
+        self,
+        writes: TableWrites,
+        constraints: Constraints,
+        own: Iterable[RowWrite],
+        *,
+        is_reverted: bool,
+    ) -> bool:
+        """Decide a row, and add it to the dependencies. Return whether it has a selected write."""
+        id, name, dependencies = next(self._ids), writes.sql.name, self._dependencies
+        row = RowHistory(writes.sql.automatic)
+        is_exchanged = False
+        for each in own:
+            write = each.write
+            if each.is_lock:
+                if write.author == Author.OTHER:
+                    row.add_lock(write.ts)
+                continue
+            row.add(write)
+            is_selected = write.author == Author.SELECTED
+            is_same_row = not write.is_uncertain or write.author == Author.UNDO
+            if lost := constraints.lost_references(
+                write.before, write.after if is_same_row else None
+            ):
+                excluded = name if is_selected and not is_reverted else ""
+                dependencies.add_losses(id, write, lost, excluded)
+            ties = [name.encode() + token for token in each.ties]
+            if is_selected and is_reverted:
+                dependencies.add_ties(id, ties)
+            if write.author == Author.OTHER and is_reverted:
+                self._whereabouts.add_write(id, write.ts, ties)
+            is_exchanged |= bool(ties)
+        states, is_lost = [row.current] * 4, False
+        if row.since and is_reverted:
+            decision = self._decide(writes, row)
+            overwrites = bool(decision.reason) and self._request.overwrites and not row.has_doubt
+            outcome = Outcome(name, row.before, row.after, row.current, decision, overwrites)
+            dependencies.add_outcome(id, row.since, outcome)
+            states = [row.before, row.after, row.current, decision.wanted]
+            is_lost = bool(decision.reason) and not overwrites
+        if is_exchanged:
+            last = states[-1] or row.current
+            where = last and condition_of(last)
+            self._whereabouts.add_row(id, name, where or None, row.since if is_lost else None)
+        dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
+        return bool(row.since)
+
+    def _decide(self, writes: TableWrites, row: RowHistory) -> Decision:
+        keys = [key_of(each) for each in (row.before, row.after, row.current) if each]
+        if keys and writes.is_reverted(keys):
+            return Decision(row.current)
+        return row.decide(overwrites=self._request.overwrites)
+
+    def _steps(self, verdict: Verdict) -> Iterator[Step]:
+        """Yield a row's statements, and record its conflict."""
+        outcome, plan = verdict.outcome, self._plan
+        sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
+        wanted, reason = decision.wanted, decision.reason
+        if verdict.blocked is not None and (reason or decision.is_settled or wanted != current):
+            changed = range(len(sql.columns))
+            columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
+            if decision.is_settled:
+                reason = INSERTED_AGAIN if current else ROW_DELETED
+            columns = sorted({*columns, *decision.conflicting})
+            self._add_conflict(outcome, verdict.blocked or reason, columns, is_overwritten=False)
+            return
+        counted_as = ""
+        if reason:
+            is_overwritten = outcome.is_overwritten
+            counted_as = "overwritten" if is_overwritten else "conflicts"
+            self._add_conflict(outcome, reason, decision.conflicting, is_overwritten=is_overwritten)
+        if wanted == current:
+            is_void = outcome.before == outcome.after
+            plan.counts[sql.name]["already_reverted"] += not reason and not is_void
+            return
+        if wanted and decision.kept and not reason:
+            kept = [each.column for each in sql.describe(decision.kept, None, None, None)]
+            plan.add_later_write(LaterWrite(sql.name, condition_of(wanted), kept))
+        replaces, is_uncertain = verdict.is_donor, decision.is_uncertain
+        for step in sql.steps(
+            outcome.after, current, wanted, replaces=replaces, is_uncertain=is_uncertain
+        ):
+            yield replace(step, counted_as=counted_as)
+
+    def _add_conflict(
+        self, outcome: Outcome, reason: str, columns: Iterable[int], *, is_overwritten: bool
+    ) -> None:
+        """List a row under its current key, and under the one that it had before."""
+        before, after, current = outcome.before, outcome.after, outcome.current
+        values = self._statements[outcome.table].describe(columns, before, after, current)
+        places = {key_of(each): condition_of(each) for each in (before, after, current) if each}
+        if not places:
+            self._plan.left_out.setdefault(outcome.table, reason)
+            return
+        where = places.pop(key_of(current or after or before or ()))
+        self._plan.add_conflict(Conflict(outcome.table, where, reason, values, is_overwritten))
+        if before and key_of(before) in places:
+            former = Conflict(outcome.table, condition_of(before), _FORMER_KEY, [], is_overwritten)
+            self._plan.add_conflict(former, is_counted=False)

@@ -10,26 +10,22 @@ from enum import IntEnum
 import msgspec
 from msgspec import Struct
 
+from bkctl.history.undo.marks import MARK_SETTINGS
+
 SESSION_SETTINGS = (
     "SET NAMES utf8mb4",
     "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', "
     "time_zone = '+00:00', foreign_key_checks = 0, allow_auto_random_explicit_insert = 1, "
-    "tidb_opt_write_row_id = 1",
+    "tidb_opt_write_row_id = 1, transaction_isolation = 'REPEATABLE-READ'",
+    *MARK_SETTINGS,
 )
 """The statements that must precede those of an undo. No foreign key cascades after them."""
 
 _PAGE_STEPS, _PAGE_BYTES = 200, 2 << 20
-# Each handover follows the one that frees its value. Those that wait for each other come last.
-_ORDERED_HANDOVERS = """
-    WITH RECURSIVE chain (id, frees) AS (
-        SELECT rowid, frees FROM handovers AS own
-        WHERE NOT EXISTS (SELECT 1 FROM handovers WHERE frees = own.takes)
-        UNION SELECT handovers.rowid, handovers.frees
-        FROM chain JOIN handovers ON takes = chain.frees
-    )
-    SELECT step FROM chain CROSS JOIN handovers ON handovers.rowid = id
-    UNION ALL SELECT step FROM handovers WHERE rowid NOT IN (SELECT id FROM chain)
-"""
+_NUMBER_BITS = 56
+# Groups of these kinds come after those with only one Action. A transaction has one kind, so that a
+# later undo does not take its unrelated deletes and inserts for moves.
+_MIXED, _ALONE = 3, 4
 
 
 class Action(IntEnum):
@@ -59,13 +55,22 @@ class Conflict(Struct, frozen=True):
     is_overwritten: bool = False
 
 
+class LaterWrite(Struct, frozen=True):
+    """A reverted row in which other `columns` were written later, and keep their values."""
+
+    table: str
+    row: str
+    columns: Sequence[str]
+
+
 class Step(Struct, frozen=True, array_like=True):
-    """The statement that reverts one row.
+    """A statement that reverts one row, or one of the two that move it.
 
     - `source` and `row`: the table or partition, and the condition that selects the row.
     - `statement`: changes the row only if it has the expected values.
     - `reverted`: a condition that holds if the row has the wanted values; empty for a delete.
     - `values`: the columns that the statement writes, for reporting a conflict.
+    - `outcome`: how the plan has counted the row; empty for its second statement.
     - `counted_as`: how the plan has counted a conflict in this row, if it has one.
     """
 
@@ -76,83 +81,130 @@ class Step(Struct, frozen=True, array_like=True):
     statement: str
     reverted: str
     values: Sequence[Values]
+    outcome: str
     counted_as: str = ""
 
 
-class Handover(Struct, frozen=True):
-    """Digests of the unique values that an update frees and takes; None for a value with NULL."""
+class Group(Struct, frozen=True):
+    """Statements that are committed together or not at all; `size` is their number."""
 
-    frees: bytes | None
-    takes: bytes | None
+    id: int
+    size: int
 
 
 class Plan:
     """The statements that have not run yet, the conflicts, and row counts by table and outcome."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
-        self._database = database
+        self.database = database
         database.executescript(
-            "CREATE TABLE steps (id INTEGER PRIMARY KEY, step); CREATE TABLE conflicts (conflict);"
-            "CREATE TABLE handovers (frees, takes, step);"
-            "CREATE INDEX freed ON handovers (frees); CREATE INDEX taken ON handovers (takes)"
+            "CREATE TABLE groups (id INTEGER PRIMARY KEY, size, bytes);"
+            "CREATE TABLE steps (number, action, step);"
+            "CREATE INDEX by_group ON steps (number, action);"
+            "CREATE TABLE conflicts (conflict); CREATE TABLE later_writes (later_write)"
         )
         self._added = 0
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.left_out: dict[str, str] = {}
         """The reason why a changed table cannot be reverted, by its name."""
         self.notes: list[str] = []
+        self.found_txns: set[int] = set()
+        """Those of the requested transactions that have changed a selected table."""
 
-    def add(self, step: Step) -> None:
-        """Add a statement."""
+    @property
+    def is_exact(self) -> bool:
+        """Whether no row and no table is left alone."""
+        return not self.left_out and not self.total("conflicts")
+
+    def add_group(self, steps: Iterable[Step]) -> None:
+        """Add and count the statements of rows that depend on each other, or of a single row."""
         self._added += 1
-        id = step.action << 56 | self._added
-        self._database.execute("INSERT INTO steps VALUES (?, ?)", (id, _ENCODER.encode(step)))
+        actions, size, total = set(), 0, 0
+        for step in steps:
+            stored = _ENCODER.encode(step)
+            row = self._added, int(step.action), stored
+            self.database.execute("INSERT INTO steps VALUES (?, ?, ?)", row)
+            actions.add(step.action)
+            size, total = size + 1, total + len(stored)
+            if step.outcome:
+                self.counts[step.table][step.outcome] += 1
+        if size:
+            kind = actions.pop() if len(actions) == 1 else _MIXED
+            id = (_ALONE if size > _PAGE_STEPS else kind) << _NUMBER_BITS | self._added
+            self.database.execute("INSERT INTO groups VALUES (?, ?, ?)", (id, size, total))
 
-    def add_handover(self, step: Step, handover: Handover) -> None:
-        """Keep an update of a unique value until `order_handovers` adds it."""
-        row = handover.frees, handover.takes, _ENCODER.encode(step)
-        self._database.execute("INSERT INTO handovers VALUES (?, ?, ?)", row)
+    def add_conflict(self, conflict: Conflict, *, is_counted: bool = True) -> None:
+        """Add a conflict. A row that is listed under two keys is counted once."""
+        outcome = "overwritten" if conflict.is_overwritten else "conflicts"
+        self.counts[conflict.table][outcome] += is_counted
+        self.database.execute("INSERT INTO conflicts VALUES (?)", (_ENCODER.encode(conflict),))
 
-    def order_handovers(self) -> None:
-        """Add the updates of unique values, in an order in which each finds its value free."""
-        for (stored,) in self._database.execute(_ORDERED_HANDOVERS):
-            self.add(_STEP.decode(stored))
-        self._database.execute("DELETE FROM handovers")
+    def add_later_write(self, write: LaterWrite) -> None:
+        """Add a row that is reverted although other columns of it were written later."""
+        self.database.execute("INSERT INTO later_writes VALUES (?)", (_ENCODER.encode(write),))
 
-    def add_conflict(self, conflict: Conflict) -> None:
-        """Add and count a conflict."""
-        self.counts[conflict.table]["overwritten" if conflict.is_overwritten else "conflicts"] += 1
-        self._database.execute("INSERT INTO conflicts VALUES (?)", (_ENCODER.encode(conflict),))
+    def remove(self, groups: Iterable[Group]) -> None:
+        """Remove groups that need not run again."""
+        self.database.executemany("DELETE FROM groups WHERE id = ?", [(one.id,) for one in groups])
 
-    def remove(self, ids: Iterable[int]) -> None:
-        """Remove statements that need not run again."""
-        self._database.executemany("DELETE FROM steps WHERE id = ?", [(id,) for id in ids])
+    def withdraw(self) -> None:
+        """Remove all statements, and count their rows as not reverted."""
+        self.database.executescript("DELETE FROM groups; DELETE FROM later_writes")
+        for counts in self.counts.values():
+            for outcome in ("delete", "update", "insert", "overwritten"):
+                counts[outcome] = 0
 
-    def pages(self, *, backward: bool = False) -> Iterator[dict[int, Step]]:
-        """Yield the statements by ID, in groups that suit one transaction."""
+    def batches(self, *, backward: bool = False) -> Iterator[list[Group]]:
+        """Yield the groups in lists that suit one transaction."""
         order = "< ? ORDER BY id DESC" if backward else "> ? ORDER BY id"
         last = 1 << 62 if backward else 0
         while True:
-            page, size = {}, 0
-            rows = self._database.execute(f"SELECT * FROM steps WHERE id {order}", (last,))
-            for last, stored in rows:
-                page[last] = _STEP.decode(stored)
-                size += len(stored)
-                if len(page) == _PAGE_STEPS or size >= _PAGE_BYTES:
+            batch, steps, total = list[Group](), 0, 0
+            rows = self.database.execute(f"SELECT * FROM groups WHERE id {order}", (last,))
+            for id, size, used in rows:
+                if batch and id >> _NUMBER_BITS != last >> _NUMBER_BITS:
+                    break
+                batch.append(Group(id, size))
+                last, steps, total = id, steps + size, total + used
+                if steps >= _PAGE_STEPS or total >= _PAGE_BYTES:
                     break
             rows.close()
-            if not page:
+            if not batch:
                 return
+            yield batch
+
+    def pages(self, groups: Iterable[Group]) -> Iterator[list[tuple[Group, Step]]]:
+        """Yield the statements of some groups in the order in which they must run, in parts."""
+        page, size = list[tuple[Group, Step]](), 0
+        query = "SELECT step FROM steps WHERE number = ? ORDER BY action, rowid"
+        for group in groups:
+            for (stored,) in self.database.execute(query, (group.id % (1 << _NUMBER_BITS),)):
+                page.append((group, _STEP.decode(stored)))
+                size += len(stored)
+                if len(page) == _PAGE_STEPS or size >= _PAGE_BYTES:
+                    yield page
+                    page, size = [], 0
+        if page:
             yield page
 
-    def steps(self) -> Iterator[Step]:
-        """Yield the statements in the order in which they must run."""
-        return (step for page in self.pages() for step in page.values())
+    def groups(self) -> Iterator[Group]:
+        """Yield all groups in the order in which they must run."""
+        return (group for batch in self.batches() for group in batch)
+
+    def steps(self, groups: Iterable[Group] | None = None) -> Iterator[Step]:
+        """Yield the statements of some groups, or of all, in the order in which they must run."""
+        pages = self.pages(self.groups() if groups is None else groups)
+        return (step for page in pages for _, step in page)
 
     def conflicts(self) -> Iterator[Conflict]:
         """Yield the conflicts in the order in which they were found."""
-        for (stored,) in self._database.execute("SELECT conflict FROM conflicts ORDER BY rowid"):
+        for (stored,) in self.database.execute("SELECT conflict FROM conflicts ORDER BY rowid"):
             yield msgspec.msgpack.decode(stored, type=Conflict)
+
+    def later_writes(self) -> Iterator[LaterWrite]:
+        """Yield the reverted rows that keep later writes to other columns."""
+        for (stored,) in self.database.execute("SELECT * FROM later_writes ORDER BY rowid"):
+            yield msgspec.msgpack.decode(stored, type=LaterWrite)
 
     def total(self, outcome: str) -> int:
         """Return the number of rows with an outcome in all tables."""

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from bkctl.history.undo.steps import SESSION_SETTINGS, Conflict, Plan
+from bkctl.history.undo.script import script
+from bkctl.history.undo.steps import Conflict, Plan
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 from bkctl.ui.terminal.printable import printable
@@ -33,10 +34,10 @@ def summary_lines(plan: Plan, *, is_applied: bool) -> Iterator[str]:
             for outcome, label in zip(_OUTCOMES, _APPLIED if is_applied else _PLANNED, strict=True)
             if counts[outcome]
         ]
-        yield f"{table}: {', '.join(listed) or 'nothing to revert'}"
+        yield f"{table}: {', '.join(listed) or 'no row is reverted'}"
 
 
-def print_script(plan: Plan, title: str) -> None:
+def print_script(plan: Plan, title: str, *, is_atomic: bool) -> None:
     """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them."""
     sys.stdout.flush()
 
@@ -51,20 +52,16 @@ def print_script(plan: Plan, title: str) -> None:
         comment(line)
     for table, reason in plan.left_out.items():
         comment(f"{table} is left out: {reason}")
-    for conflict in plan.conflicts():
-        for line in _conflict_lines(conflict):
-            comment(line)
-    for statement in SESSION_SETTINGS:
+    for line in _row_lines(plan):
+        comment(line)
+    for statement in script(plan, is_atomic=is_atomic):
         write(f"{statement};")
-    for step in plan.steps():
-        write(f"{step.statement};")
 
 
 def print_result(page: Page, plan: Plan) -> None:
     """Print the conflicts and row counts of an undo that has been applied."""
-    for conflict in plan.conflicts():
-        for line in _conflict_lines(conflict):
-            page.line(line)
+    for line in _row_lines(plan):
+        page.line(line)
     for line in summary_lines(plan, is_applied=True):
         page.line(page.bold(line))
 
@@ -77,6 +74,7 @@ def print_undo_json(plan: Plan) -> None:
         for each in plan.conflicts()
     )
     statements = ((each.table, each.statement) for each in plan.steps())
+    later_writes = ((each.table, each.row, each.columns) for each in plan.later_writes())
     print_json_lists(
         [
             ("tables", OutputRows(("table", *_OUTCOMES), tables)),
@@ -85,9 +83,17 @@ def print_undo_json(plan: Plan) -> None:
                 "conflicts",
                 OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
             ),
+            ("later_writes", OutputRows(("table", "row", "columns"), later_writes)),
             ("statements", OutputRows(("table", "sql"), statements)),
         ]
     )
+
+
+def _row_lines(plan: Plan) -> Iterator[str]:
+    for conflict in plan.conflicts():
+        yield from _conflict_lines(conflict)
+    for each in plan.later_writes():
+        yield f"later write in {each.table} where {each.row}: kept {', '.join(each.columns)}"
 
 
 def _conflict_lines(conflict: Conflict) -> Iterator[str]:

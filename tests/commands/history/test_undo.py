@@ -1,5 +1,7 @@
 """Tests of `bkctl undo` that need no TiDB: the plan, the script and the refusals."""
 
+import json
+
 import pytest
 
 from tests.support.console import bkctl
@@ -9,8 +11,13 @@ def undo(shop, name, *options):
     return bkctl("undo", *shop.db, "--txn", shop.ids[name], *options)
 
 
+def document(outcome):
+    assert outcome.code in (0, 8), outcome.stderr
+    return json.loads(outcome.stdout)
+
+
 def test_plan_keeps_later_writes(shop):
-    plan = undo(shop, "accident", "--json").document
+    plan = document(undo(shop, "accident", "--json"))
     (counts,) = plan["tables"]
     assert (counts["table"], counts["update"], counts["conflicts"]) == ("shop.renamed", 28, 2)
     assert [(each["row"], each["values"][0]["current"]) for each in plan["conflicts"]] == [
@@ -37,9 +44,10 @@ def test_overwrite_reverts_conflicts_too(shop):
 def test_each_line_of_the_script_is_a_comment_or_one_statement(shop):
     outcome = undo(shop, "accident")
     statements = [line for line in outcome.stdout.splitlines() if not line.startswith("-- ")]
-    assert [line.split()[0] for line in statements] == ["SET"] * 2 + ["UPDATE"] * 28
+    verbs = [line.split()[0] for line in statements if not line.startswith("SET ")]
+    assert verbs == ["PREPARE", "BEGIN", *["UPDATE"] * 28, "EXECUTE", "COMMIT;"]
     assert all(line.endswith(";") for line in statements)
-    assert (outcome.code, "nothing was changed" in outcome.stderr) == (0, True)
+    assert (outcome.code, "nothing was changed" in outcome.stderr) == (8, True)
 
 
 def test_time_range_is_reverted_as_one_change(shop):
@@ -98,6 +106,19 @@ def test_rows_that_ddl_moved_to_a_new_partition_are_not_deleted(shop, tmp_path, 
     assert "does not revert DDL" in outcome.document["left_out"][0]["reason"]
 
 
-def test_key_change_with_a_later_write_causes_a_warning(shop):
-    assert "reverted independently" in undo(shop, "move").stderr
-    assert "reverted independently" not in undo(shop, "accident").stderr
+def test_moved_row_that_was_deleted_later_stays_deleted(shop):
+    outcome = undo(shop, "move", "--json")
+    assert (outcome.code, document(outcome)["statements"]) == (8, [])
+    assert [each["row"] for each in document(outcome)["conflicts"]] == ["`id` = 11", "`id` = 1"]
+
+
+def test_all_or_nothing_prints_no_statement_if_there_is_a_conflict(shop):
+    outcome = undo(shop, "accident", "--all-or-nothing")
+    assert outcome.code == 8
+    assert all(line.startswith("-- ") for line in outcome.stdout.splitlines())
+    script = undo(shop, "accident", "--all-or-nothing", "--overwrite").stdout
+    assert (script.count("\nBEGIN "), script.count("\nINSERT "), script.count("\nUPDATE ")) == (
+        1,
+        1,
+        29,
+    )

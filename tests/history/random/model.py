@@ -1,16 +1,20 @@
 """States what `changes` must list and what `undo` must leave. It imports nothing from bkctl.
 
-- A time range is reverted as one net change, and a value that is as before is never a conflict.
+This model knows a row only by its key, so it applies to the histories that are `is_plain`.
+
+- A time range is reverted as one net change. A row that is deleted or inserted as it was before is
+  no conflict.
 - A column conflicts if a later transaction changed it, or if one locked the row, wrote it without
   a change, or deleted it. The other changed columns are reverted.
 - An ON UPDATE CURRENT_TIMESTAMP column that was written later keeps its value without a conflict.
 - An inserted row conflicts with any later write, and a deleted row with any later insert.
-- `--overwrite` reverts conflicts too. A row that needs a unique value in use is always left alone.
+- `--overwrite` reverts conflicts too.
 - A row is left alone if a value that the undo replaces changes after the history was read.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -18,7 +22,7 @@ from itertools import pairwise
 from tests.history.random.generator import Rows, Writes
 from tests.history.random.tables import Handle, Row, Table, Value
 
-LATER_WRITE, OVERWRITTEN, RACE, UNIQUE = KINDS = "later write", "overwritten", "race", "unique"
+LATER_WRITE, OVERWRITTEN, RACE = KINDS = "later write", "overwritten", "race"
 
 
 @dataclass(frozen=True)
@@ -53,16 +57,41 @@ def changes(history: Sequence[Writes], number: int) -> Iterator[tuple[str, Row |
             yield "update" if before and after else "insert" if after else "delete", before, after
 
 
+def is_plain(table: Table, history: Sequence[Writes], accident: range, race: Writes) -> bool:
+    """Return whether no row can be mistaken for another one, or depend on another one."""
+    lost, gained, replaced = set(), set(), Counter()
+    for number, writes in enumerate([*history, race][accident.start :], accident.start):
+        rows, own_lost, own_gained = rows_after(history[:number]), set(), set()
+        for handle, after in writes.items():
+            old, new = (set(enumerate(row or ())) for row in (rows.get(handle), after))
+            own_lost |= old - new
+            own_gained |= new - old
+            replaced[handle] += number in accident and not (old and new)
+        kinds = {(handle in rows, bool(after)) for handle, after in writes.items()}
+        if (table.key or table.options) and (
+            own_lost & own_gained or {(True, False), (False, True)} <= kinds
+        ):
+            return False
+        for values, own in ((lost, own_lost), (gained, own_gained)):
+            values.update(
+                (n, table.columns[n].fold(value))
+                for n, value in own
+                if table.columns[n].is_unique and value is not None
+            )
+    is_replaced = len(accident) > 1 and any(replaced.values())
+    return not lost & gained and not is_replaced
+
+
 def undo(
     table: Table, history: Sequence[Writes], accident: range, race: Writes, *, overwrite: bool
 ) -> Undo:
     """Revert the transactions `accident`. `race` commits after the history has been read."""
     old, new = rows_after(history[: accident.start]), rows_after(history[: accident.stop])
     seen, live = rows_after(history), rows_after([*history, race])
-    result, pending = Undo(), {}
+    result = Undo()
     for handle in sorted(old.keys() | new.keys()):
         before, after, now = old.get(handle), new.get(handle), seen.get(handle)
-        if before in (after, now):
+        if before == after or (before == now and None in (before, after)):
             continue
         later = [writes[handle] for writes in history[accident.stop :] if handle in writes]
         wanted, columns = _revert(table, before, [after, *later], overwrite)
@@ -74,11 +103,7 @@ def undo(
             if is_conflict:
                 result.conflicts.append(Conflict(handle, RACE))
             elif wanted != live.get(handle):
-                pending[handle] = wanted
-    while ready := [key for key, row in pending.items() if _fits(table, live, key, row)]:
-        result.writes[ready[0]] = pending.pop(ready[0])
-        live = rows_after([live, result.writes])
-    result.conflicts += (Conflict(handle, UNIQUE) for handle in pending)
+                result.writes[handle] = wanted
     return result
 
 
@@ -95,7 +120,7 @@ def _revert(
     written: set[int] = set()
     for one, following in pairwise(versions):
         written |= _different(one, following, everything) or everything
-    open_columns = _different(before, now, _different(before, after, everything))
+    open_columns = _different(before, after, everything)
     kept = {n for n in written if table.columns[n].is_automatic}
     conflicting = open_columns & written - kept
     reverted = open_columns - (kept if overwrite else written)
@@ -113,13 +138,8 @@ def _after_race(
     columns = _different(seen, wanted, frozenset(range(len(seen))))
     essential = frozenset(n for n in columns if not table.columns[n].is_automatic) or columns
     if _different(seen, live, essential):
-        return bool(_different(live, wanted, essential)), live
+        return True, live
     return False, _mixed(live, wanted, columns - _different(seen, live, columns))
-
-
-def _fits(table: Table, rows: Rows, handle: Handle, row: Row | None) -> bool:
-    others = (other for key, other in rows.items() if key != handle)
-    return row is None or not any(table.collide(row, other) for other in others)
 
 
 def _different(one: Row | None, other: Row | None, columns: frozenset[int]) -> frozenset[int]:

@@ -82,9 +82,12 @@ class Round:
         self.counts += self._check_undo(selection, accident, has_race=self._has_race)
         if self._has_race:
             # This run finds the racing writes in the history, and decides for each column.
-            self._check_undo(selection, accident, has_race=False)
-        repeated = self._check_undo(selection, accident, has_race=False)
-        assert not repeated["reverted"], f"seed {self._seed}: a repeated undo changed rows"
+            database.undo(selection, self._overwrite, lambda: None)
+        rows = {table: Counter(database.rows(table)) for table in self._histories}
+        repeated = database.undo(selection, self._overwrite, lambda: None)
+        assert not any(each[action] for each in repeated["tables"] for action in _ACTIONS), repeated
+        for table, expected in rows.items():
+            self._compare(table, "a repeated undo", Counter(database.rows(table)), expected)
         return self.counts
 
     def _make(self, make: Callable[[Generator], Transaction]) -> dict[Table, Transaction]:
@@ -123,12 +126,13 @@ class Round:
         expected = {
             table: model.undo(table, each, accident, race[table].writes, overwrite=self._overwrite)
             for table, each in self._histories.items()
+            if model.is_plain(table, each, accident, race[table].writes)
         }
         report = self._database.undo(
             selection, self._overwrite, lambda: has_race and self._commit(race)
         )
         assert not report["left_out"]
-        counts = Counter[str]()
+        counts = Counter(plain=len(expected))
         for table, undo in expected.items():
             self._histories[table].append(undo.writes)
             self._scripts[table].append(f"undo of {accident}, overwrite={self._overwrite}")
@@ -149,14 +153,11 @@ class Round:
         self, table: Table, listed: list[dict], expected: list[model.Conflict]
     ) -> None:
         found = [
-            ((reports.handle(table, each["row"]), each["overwritten"], _is_unique(each)), each)
+            ((reports.handle(table, each["row"]), each["overwritten"]), each)
             for each in listed
             if each["table"] == table.full_name
         ]
-        keys = [
-            (each.handle, each.kind == model.OVERWRITTEN, each.kind == model.UNIQUE)
-            for each in expected
-        ]
+        keys = [(each.handle, each.kind == model.OVERWRITTEN) for each in expected]
         self._compare(table, "conflicts", Counter(key for key, _ in found), Counter(keys))
         names = [each.name for each in table.columns]
         for key, conflict in zip(keys, expected, strict=True):
@@ -179,7 +180,3 @@ class Round:
     def _describe(self, table: Table, problem: str) -> str:
         steps = (f"{n}: {each}" for n, each in enumerate(self._scripts[table]))
         return "\n".join([f"seed {self._seed}, {table.name}: {problem}", table.create(), *steps])
-
-
-def _is_unique(conflict: dict) -> bool:
-    return "unique" in conflict["reason"]

@@ -13,49 +13,35 @@ import msgspec
 import pymysql
 
 from bkctl.history.changes import read_changes
-from bkctl.history.model import KeyHistory, Version
+from bkctl.history.model import Version
 from bkctl.history.output.rows import json_lines
 from bkctl.history.schemas import physical_tables
 from bkctl.history.undo.apply import Applier
-from bkctl.history.undo.plan import UndoRequest, plan_undo
+from bkctl.history.undo.marks import MARK
+from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tikv.sql import SqlClient, SqlServer
 from tests.history.random.tables import DATABASE, Column, Handle, Row, Table
+from tests.history.undo.world import MARK_KEY, MemoryHistory
 from tests.tidb import made
 from tests.tidb.sql_values import TIMESTAMP, VARCHAR, signed, unsigned
 
 _BIGINT, _PRIMARY, _ON_UPDATE = 8, 3, 1 << 13
+_DIALECT = {"BEGIN PESSIMISTIC": "BEGIN", MARK: "DO 0"}
 _SETTINGS = "SET sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO', time_zone = '+00:00'"
 
 
 class _Connection(pymysql.Connection):
     def query(self, sql, unbuffered=False):
-        return super().query("BEGIN" if sql == "BEGIN PESSIMISTIC" else sql, unbuffered)
+        return super().query(_DIALECT.get(sql, sql), unbuffered)
 
 
 class _Client(SqlClient):
     def _connect(self):
         host, port = self.server.host, self.server.port
         return _Connection(host=host, port=port, autocommit=True, init_command=_SETTINGS)
-
-
-class _History:
-    is_net, lacks_imports, notes = False, False, ()
-
-    def __init__(self, infos, versions, start_ts, end_ts):
-        self._infos, self._versions, self.start_ts, self.end_ts = infos, versions, start_ts, end_ts
-
-    def schemas(self, needed=None):
-        return [self._infos[0].database], self._infos
-
-    def changed(self, start, end):
-        for key in sorted(key for key in self._versions if start <= key < end):
-            versions = [each for each in self._versions[key] if each.commit_ts <= self.end_ts]
-            old = [each for each in versions if each.commit_ts <= self.start_ts]
-            values = [None, *(each.value for each in old if not each.is_lock)]
-            if new := versions[len(old) :]:
-                yield KeyHistory(key, values[-1], new)
 
 
 class SimulatedDatabase:
@@ -103,12 +89,15 @@ class SimulatedDatabase:
             contextlib.closing(sqlite3.connect(":memory:")) as scratch,
             _Client(SqlServer("127.0.0.1", self._server.port)) as sql,
         ):
-            plan, request = Plan(scratch), UndoRequest(txn, end_ts, overwrite)
+            plan, request = (
+                Plan(scratch),
+                UndoRequest(frozenset([txn] if txn else []), end_ts, overwrite),
+            )
             plan_undo(self._history(start_ts, None), None, request, plan, lambda table: "")
             race()
             Applier(sql, plan, lambda rows: None).run()
             conflicts = msgspec.to_builtins(list(plan.conflicts()))
-        self._record(self.begin(), [])
+        self._record(self.begin(), [MARK_KEY])
         return {
             "left_out": plan.left_out,
             "tables": [defaultdict(int, each, table=name) for name, each in plan.counts.items()],
@@ -116,7 +105,9 @@ class SimulatedDatabase:
         }
 
     def _history(self, start_ts, end_ts):
-        return _History(list(self._infos.values()), self._versions, start_ts, end_ts or self.now())
+        return MemoryHistory(
+            list(self._infos.values()), self._versions, start_ts, end_ts or self.now()
+        )
 
     def _record(self, start_ts: int, touched: list[bytes]) -> None:
         """Add a version for each row that differs, and a lock for the other `touched` keys."""

@@ -1,0 +1,137 @@
+"""Reduces a row to tokens for the unique values that it holds, and those of its foreign keys."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from hashlib import blake2b
+
+from msgspec import Struct
+
+from bkctl.history.undo.decide import Row
+from bkctl.history.undo.literals import NULL
+from bkctl.history.undo.statements import TableStatements, key_of
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values.decode_column import TEXTS
+
+
+class Role(IntEnum):
+    """What a value means to a row.
+
+    - `UNIQUE`: its key, or its value in a unique index.
+    - `RELATED`: the values from which TiDB computes its entry in a unique index.
+    - `PARENT` and `CHILD`: a value that a foreign key refers to, and the reference.
+    """
+
+    UNIQUE = 0
+    RELATED = 1
+    PARENT = 2
+    CHILD = 3
+
+
+Token = tuple[Role, bytes]
+
+
+class Reference(Struct, frozen=True):
+    """An enforced foreign key. All names are in lowercase."""
+
+    child: str
+    columns: tuple[str, ...]
+    parent: str
+    parent_columns: tuple[str, ...]
+
+
+class _Constraint(Struct, frozen=True):
+    """The values with the same `name` can be equal. `parts` are columns and prefix lengths."""
+
+    role: Role
+    name: object
+    parts: Sequence[tuple[int, int]]
+
+
+class Constraints:
+    """The unique indexes of a table, and the foreign keys from and to it."""
+
+    def __init__(self, sql: TableStatements, references: Iterable[Reference]) -> None:
+        self._columns = sql.columns
+        self._all: list[_Constraint] = []
+        self.has_opaque_index = False
+        """Whether only TiDB can compute the entries of some unique index."""
+        for index in sql.model.index_info or ():
+            if not index.is_unique or (index.is_primary and sql.is_clustered):
+                continue
+            name = sql.name, index.id
+            parts = [(sql.places.get(one.name.folded, -1), one.length) for one in index.columns]
+            if index.condition_expr_string or any(n < 0 for n, _ in parts):
+                self.has_opaque_index = True
+                sources = sql.sources_of(one.name.folded for one in index.columns)
+                self._all.append(_Constraint(Role.RELATED, name, [(n, -1) for n in sources]))
+            else:
+                self._all.append(_Constraint(Role.UNIQUE, name, parts))
+        self._foreign: list[_Constraint] = []
+        for each in references:
+            ends = (
+                (Role.CHILD, each.child, each.columns),
+                (
+                    Role.PARENT,
+                    each.parent,
+                    each.parent_columns,
+                ),
+            )
+            for role, table, names in ends:
+                if table == sql.name.lower() and all(one in sql.places for one in names):
+                    parts = [(sql.places[one], -1) for one in names]
+                    self._foreign.append(
+                        _Constraint(role, (each.parent, each.parent_columns), parts)
+                    )
+        self._all += self._foreign
+
+    def tokens(self, rows: Sequence[Row | None], *, is_moved: bool) -> list[set[Token]]:
+        """Return the tokens of several images of a row.
+
+        Keys are tokens only if a row of the table `is_moved`, because they have one row otherwise.
+        """
+        found: dict[Row | None, set[Token]] = {None: set()}
+        for row in rows:
+            if row is not None and row not in found:
+                found[row] = self._tokens(self._all, row)
+                if is_moved:
+                    found[row].add((Role.UNIQUE, key_of(row)))
+        return [found[row] for row in rows]
+
+    def lost_references(self, before: Row | None, after: Row | None) -> set[Token]:
+        """Return the tokens of foreign keys that a write has taken from a row."""
+        if not self._foreign or before is None:
+            return set()
+        kept = self._tokens(self._foreign, after) if after else set()
+        return self._tokens(self._foreign, before) - kept
+
+    def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:
+        found = set()
+        for each in constraints:
+            if each.role is Role.RELATED or all(row[n] != NULL for n, _ in each.parts):
+                values = [_fold(self._columns[n], row[n], length) for n, length in each.parts]
+                digest = blake2b(repr((each.name, values)).encode(), digest_size=16).digest()
+                found.add((each.role, digest))
+        return found
+
+
+def _fold(column: Column, literal: str, length: int) -> str:
+    """Return a text that is the same for values that an index takes for equal.
+
+    The rules for letters only approximate TiDB's collations, and TiDB has the last word.
+    """
+    if column.type.kind not in TEXTS or not literal.endswith("'"):
+        return literal
+    prefix, _, text = literal[:-1].partition("'")
+    if prefix:
+        encoding = "utf-8" if prefix.startswith("_utf8") else "latin-1"
+        text = bytes.fromhex(text).decode(encoding)
+    text, collation = text if length < 0 else text[:length], column.type.collation
+    if collation != "binary" and "0900" not in collation:
+        text = text.rstrip(" ")
+    if collation.endswith("_ci"):
+        letters = unicodedata.normalize("NFD", text.casefold())
+        text = "".join(each for each in letters if not unicodedata.combining(each))
+    return text

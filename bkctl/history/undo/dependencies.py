@@ -1,0 +1,239 @@
+"""Groups the rows that can be reverted only together, and finds those that cannot be reverted.
+
+Rows are tied if they hand a key or a unique value over to each other, or if a transaction may have
+exchanged them. A conflict in one leaves the entire group alone. A row is also left alone if it
+needs a unique value that is in use or a parent row that is gone, or if other rows refer to it. That
+can in turn affect further rows, so the checks are repeated until nothing changes.
+
+Only rows that were written in the history are known. That suffices, because any other row already
+had its values when the selected transactions ran.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence, Set
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.history.undo.constraints import Role, Token
+from bkctl.history.undo.decide import Decision, Row, Write
+
+DEPENDENT = "it can be reverted only together with a row that has a conflict"
+VALUE_IN_USE = "a unique value is in use by another row"
+PARENT_GONE = "the row that its foreign key referred to was deleted or has another key"
+HAS_CHILDREN = "rows of a foreign key refer to it"
+
+_SCHEMA = """
+    -- `part` numbers the groups. A row has a `blocked` reason if it is left alone entirely.
+    CREATE TABLE affected (
+        id INTEGER PRIMARY KEY, since, is_obstacle, is_uncertain, part, blocked, outcome
+    );
+    CREATE INDEX by_part ON affected (part);
+    -- Whether a row has a token before the selected writes, after them, now, and as wanted.
+    CREATE TABLE tokens (
+        role, token, id, before, after, current, wanted, PRIMARY KEY (role, token, id)
+    ) WITHOUT ROWID;
+    CREATE TABLE losses (
+        role, token, ts, id, is_certain, excluded_table, PRIMARY KEY (role, token, ts, id)
+    ) WITHOUT ROWID;
+    CREATE TABLE ties (token, id, PRIMARY KEY (token, id)) WITHOUT ROWID;
+    CREATE INDEX ties_by_row ON ties (id);
+    CREATE TABLE donors (id INTEGER PRIMARY KEY);
+    CREATE VIEW final AS SELECT tokens.*, since, is_uncertain, is_obstacle,
+        blocked IS NULL AND since NOT NULL AS is_reverted,
+        CASE WHEN blocked IS NULL THEN wanted ELSE current END AS is_held
+    FROM tokens LEFT JOIN affected USING (id)
+"""
+_LOSES, _GAINS = "before > after OR current > wanted", "before < after OR current < wanted"
+_TIE_HANDOVERS = f"""
+    INSERT OR IGNORE INTO ties SELECT token, id FROM tokens
+    WHERE ({_LOSES} OR {_GAINS}) AND (role, token) IN (
+        SELECT role, token FROM tokens WHERE role IN ({Role.UNIQUE:d}, {Role.RELATED:d})
+        GROUP BY role, token HAVING count(*) > 1 AND max({_LOSES}) AND max({_GAINS})
+            AND (max(before > after) AND max(before < after)
+                OR max(current > wanted) AND max(current < wanted))
+    );
+    INSERT OR IGNORE INTO donors SELECT id FROM tokens WHERE current > wanted AND (role, token) IN (
+        SELECT role, token FROM tokens
+        WHERE role IN ({Role.UNIQUE:d}, {Role.RELATED:d}) AND current < wanted
+    )
+"""
+# The walk alternates between rows and tokens, so that it visits each of them once.
+_FILL_GROUP = """
+    WITH RECURSIVE walk (node) AS (
+        VALUES (:id)
+        UNION SELECT CASE WHEN ties.id = node THEN token ELSE ties.id END
+        FROM walk JOIN ties ON ties.id = node OR token = node
+    ) UPDATE affected SET part = :id WHERE id IN walk
+"""
+_TAKERS = "SELECT own.id FROM final AS own WHERE own.is_reverted AND own.role = {:d} AND {}"
+_CHECKS = {
+    # Two rows that had a token at the same time differ in a way that the token does not show.
+    VALUE_IN_USE: _TAKERS.format(
+        Role.UNIQUE,
+        """own.wanted > own.current AND EXISTS (
+            SELECT 1 FROM final AS other
+            WHERE other.role = own.role AND other.token = own.token AND other.id != own.id
+                AND other.is_held AND NOT (own.before AND other.before AND other.since IS own.since)
+        )""",
+    ),
+    # The parent is the first row that lost the value since the child was changed.
+    PARENT_GONE: _TAKERS.format(
+        Role.CHILD,
+        f"""own.wanted > own.current AND (
+            SELECT NOT EXISTS (
+                SELECT 1 FROM final AS parent WHERE parent.role = losses.role
+                    AND parent.token = losses.token AND parent.id = losses.id AND parent.is_held
+                    AND (is_certain OR parent.is_reverted AND NOT parent.is_obstacle)
+            ) FROM losses
+            WHERE losses.role = {Role.PARENT:d} AND losses.token = own.token AND ts >= own.since
+            ORDER BY ts LIMIT 1
+        )""",
+    ),
+    HAS_CHILDREN: _TAKERS.format(
+        Role.PARENT,
+        f"""own.current AND (own.is_uncertain OR NOT own.wanted) AND EXISTS (
+            SELECT 1 FROM final AS child WHERE child.role = {Role.CHILD:d}
+                AND child.token = own.token AND child.current AND child.is_held
+        )""",
+    ),
+}
+_SPREAD = """
+    UPDATE affected SET blocked = CASE WHEN is_obstacle THEN '' ELSE ? END
+    WHERE blocked IS NULL AND part IN (
+        SELECT part FROM affected WHERE part NOT NULL
+        GROUP BY part HAVING count(*) > 1 AND max(is_obstacle OR blocked NOT NULL)
+            AND max(is_obstacle != 2)
+    )
+"""
+# A parent is reverted in one transaction with its children, though not all of these need be.
+_CHANGED_REFERENCES = f"""
+    FROM final WHERE role IN ({Role.PARENT:d}, {Role.CHILD:d}) AND is_reverted
+        AND (current != wanted OR is_uncertain)
+"""
+_TIE_FAMILIES = f"""
+    INSERT OR IGNORE INTO ties SELECT token, id {_CHANGED_REFERENCES} AND token IN (
+        SELECT token {_CHANGED_REFERENCES} GROUP BY token HAVING min(role) != max(role)
+    )
+"""
+_EXCLUDED_CASCADES = f"""
+    SELECT DISTINCT excluded_table FROM losses AS own
+    WHERE role = {Role.CHILD:d} AND EXISTS (
+        SELECT 1 FROM losses WHERE role = {Role.PARENT:d} AND token = own.token AND ts = own.ts
+    )
+"""
+
+
+class Outcome(Struct, frozen=True, array_like=True):
+    """A row that a selected transaction has written, and the decision for this row alone."""
+
+    table: str
+    before: Row | None
+    after: Row | None
+    current: Row | None
+    decision: Decision
+    is_overwritten: bool = False
+
+
+class Verdict(Struct, frozen=True):
+    """A row's outcome, and what the other rows mean for it.
+
+    - `group`: the same number for rows that depend on each other, or 0.
+    - `blocked`: None, or why the row is left alone; "" if its own decision is the reason.
+    - `is_donor`: whether another row takes a unique value that this one gives up.
+    """
+
+    outcome: Outcome
+    group: int
+    blocked: str | None
+    is_donor: bool
+
+
+class Dependencies:
+    """The rows of all tables, with their tokens. The caller numbers the rows."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        database.executescript(_SCHEMA)
+
+    def add_outcome(self, id: int, since: int, outcome: Outcome) -> None:
+        """Add a row whose first selected write was committed at `since`."""
+        decision = outcome.decision
+        # A row that another client has reverted stops only those that are not reverted yet.
+        obstacle = 2 if decision.is_settled else int(bool(decision.reason))
+        obstacle *= not outcome.is_overwritten
+        is_uncertain = decision.is_uncertain and decision.wanted != outcome.current
+        self._database.execute(
+            "INSERT INTO affected VALUES (?, ?, ?, ?, NULL, NULL, ?)",
+            (id, since, obstacle, is_uncertain, _ENCODER.encode(outcome)),
+        )
+
+    def add_tokens(self, id: int, states: Sequence[Set[Token]]) -> None:
+        """Add a row's tokens before the selected writes, after them, now, and as wanted."""
+        if not any(states):
+            return
+        self._database.executemany(
+            "INSERT INTO tokens VALUES (?, ?, ?, ?, ?, ?, ?)",
+            [
+                (int(token[0]), token[1], id, *(token in each for each in states))
+                for token in set[Token]().union(*states)
+            ],
+        )
+
+    def add_losses(
+        self, id: int, write: Write, tokens: Iterable[Token], excluded_table: str
+    ) -> None:
+        """Record that a write has, or may have, removed tokens of foreign keys from a row.
+
+        `excluded_table` names the table if the write is selected, but the table is not reverted.
+        """
+        for role, token in tokens:
+            if role is Role.PARENT or excluded_table:
+                row = int(role), token, write.ts, id, not write.is_uncertain, excluded_table
+                self._database.execute("INSERT INTO losses VALUES (?, ?, ?, ?, ?, ?)", row)
+
+    def add_ties(self, id: int, tokens: Iterable[bytes]) -> None:
+        """Tie a row to all other rows with one of these tokens."""
+        for token in tokens:
+            self._database.execute("INSERT OR IGNORE INTO ties VALUES (?, ?)", (token, id))
+
+    def excluded_cascades(self) -> list[str]:
+        """Return the tables that are not reverted although a selected cascade has changed them."""
+        return [name for (name,) in self._database.execute(_EXCLUDED_CASCADES)]
+
+    def resolve(self) -> Iterator[Verdict]:
+        """Yield the verdict on each row. The rows of a group follow each other."""
+        run = self._database.execute
+        self._database.executescript(_TIE_HANDOVERS)
+        self._number_groups()
+        while run(_SPREAD, (DEPENDENT,)).rowcount + self._block_violations():
+            pass
+        if run(_TIE_FAMILIES).rowcount:
+            run("DELETE FROM ties WHERE id IN (SELECT id FROM affected WHERE blocked NOT NULL)")
+            run("UPDATE affected SET part = NULL")
+            self._number_groups()
+        rows = run(
+            "SELECT outcome, part, blocked, id IN donors FROM affected INDEXED BY by_part "
+            "ORDER BY part, id"
+        )
+        for outcome, part, blocked, is_donor in rows:
+            yield Verdict(_OUTCOME.decode(outcome), part or 0, blocked, bool(is_donor))
+
+    def _number_groups(self) -> None:
+        run = self._database.execute
+        for (id,) in run("SELECT DISTINCT id FROM ties ORDER BY id"):
+            if run("SELECT 1 FROM affected WHERE id = ? AND part IS NULL", (id,)).fetchone():
+                run(_FILL_GROUP, {"id": id})
+
+    def _block_violations(self) -> int:
+        return sum(
+            self._database.execute(
+                f"UPDATE affected SET blocked = ? WHERE id IN ({query})", (reason,)
+            ).rowcount
+            for reason, query in _CHECKS.items()
+        )
+
+
+_ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(Outcome)

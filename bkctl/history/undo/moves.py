@@ -1,0 +1,157 @@
+"""Finds the rows that a transaction has moved to another key or partition.
+
+TiKV records a move as a delete and a put. After `SET id = id + 1`, most keys even look updated:
+
+    key   before   after
+    1     ann      -
+    2     bob      ann      ann has moved from 1 to 2,
+    3     -        bob      and bob from 2 to 3
+
+A row's content is its values without the key and the ON UPDATE columns. Two writes are linked if
+one loses a content that the other gains, and no third write of the transaction has it. A chain of
+links from a delete to an insert consists of moves. The remaining writes are uncertain, and are
+reverted only together and only if nobody has written them since, in these cases:
+
+- They include deletes and inserts, and do not all keep their contents. A statement may have changed
+  keys and other columns at once, so the entire transaction is uncertain, including its chains.
+- They are linked without forming such a chain, as when two rows swap their keys. A change of one
+  number in each row, as by `SET n = n + 1`, is taken for an update unless the links form a cycle.
+- They pass a content or a single value from row to row, in a transaction that also frees a key,
+  takes a new one, or locks an unused one.
+- Two of them swap a value, and both change further columns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+
+from bkctl.history.undo.table_writes import TableWrites
+
+SCHEMA = """
+    -- Digests of the contents that a write loses and gains; they include the transaction's ID.
+    CREATE TABLE contents (id INTEGER PRIMARY KEY, txn, old, new, is_arithmetic);
+    CREATE TABLE digests (digest PRIMARY KEY, lost, gained, source, target) WITHOUT ROWID;
+    CREATE TABLE links (source INTEGER PRIMARY KEY, target UNIQUE, digest);
+    CREATE TABLE paths (source INTEGER PRIMARY KEY, target UNIQUE, head);
+    CREATE TABLE remainders (txn INTEGER PRIMARY KEY, changes_keys, has_updates, is_uncertain);
+    -- Single values that a write loses or gains, and pairs of values that it may swap.
+    CREATE TABLE cells (digest, id, is_gained)
+"""
+_TABLES = ("contents", "digests", "links", "paths", "remainders", "cells")
+_CANDIDATES = """
+    SELECT key, before, key, after, id, txn FROM writes WHERE {0} AND txn IN (
+        SELECT txn FROM writes WHERE {0} GROUP BY txn HAVING count(*) > 1
+    )
+"""
+_LINK = """
+    INSERT INTO digests SELECT digest, count(source), count(target), max(source), max(target) FROM (
+        SELECT old AS digest, id AS source, NULL AS target FROM contents WHERE old NOT NULL
+        UNION ALL SELECT new, NULL, id FROM contents WHERE new NOT NULL
+    ) GROUP BY digest HAVING count(source) AND count(target);
+
+    INSERT INTO links SELECT source, target, digest FROM digests
+    WHERE lost = 1 AND gained = 1 AND source != target;
+
+    WITH RECURSIVE walk (source, target, head) AS (
+        SELECT source, target, source FROM links WHERE source NOT IN (SELECT target FROM links)
+        UNION ALL SELECT links.source, links.target, head
+        FROM walk JOIN links ON links.source = walk.target
+    ) INSERT INTO paths SELECT * FROM walk;
+
+    INSERT INTO moves SELECT target, source FROM paths WHERE head IN (
+        SELECT head FROM paths
+        JOIN writes AS first ON first.id = head JOIN writes AS last ON last.id = target
+        WHERE first.after IS NULL AND last.before IS NULL AND {is_possible}
+    );
+
+    INSERT INTO remainders
+    SELECT txn,
+        max(old IS NULL OR new IS NULL) OR txn IN (SELECT txn FROM writes WHERE is_vacant),
+        max(old NOT NULL AND new NOT NULL),
+        max(old IS NULL) AND max(new IS NULL) AND max(
+            old NOT NULL AND old NOT IN (SELECT digest FROM digests WHERE lost = gained)
+            OR new NOT NULL AND new NOT IN (SELECT digest FROM digests WHERE lost = gained)
+        )
+    FROM contents
+    WHERE id NOT IN (SELECT source FROM moves) AND id NOT IN (SELECT target FROM moves)
+    GROUP BY txn;
+
+    INSERT INTO uncertain SELECT id, CAST({scope} AS BLOB) FROM contents JOIN remainders USING (txn)
+    WHERE is_uncertain;
+
+    DELETE FROM moves WHERE target IN (SELECT id FROM uncertain);
+
+    DELETE FROM contents
+    WHERE id IN (SELECT source FROM moves) OR id IN (SELECT target FROM moves);
+
+    INSERT OR IGNORE INTO uncertain SELECT id, digest
+    FROM contents JOIN remainders USING (txn) CROSS JOIN digests ON digest IN (old, new)
+    WHERE changes_keys AND (lost + gained > 2 OR source != target);
+
+    INSERT OR IGNORE INTO uncertain SELECT own.id, digest
+    FROM links JOIN contents AS one ON one.id = source JOIN contents AS other ON other.id = target
+    CROSS JOIN contents AS own ON own.id IN (source, target)
+    WHERE NOT (one.is_arithmetic AND other.is_arithmetic AND source IN (SELECT source FROM paths))
+"""
+_MIXED = """
+    SELECT key, before, key, after, id, remainders.txn
+    FROM remainders JOIN contents USING (txn) JOIN writes USING (id)
+    WHERE changes_keys AND has_updates AND NOT is_uncertain
+"""
+_TIE_CELLS = """
+    INSERT OR IGNORE INTO uncertain SELECT id, digest FROM cells
+    WHERE id IN (SELECT id FROM contents) AND digest IN (
+        SELECT digest FROM cells GROUP BY digest HAVING count(*) = 2 AND sum(is_gained) = 1
+    )
+"""
+
+
+def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> None:
+    """Record the moves and the uncertain writes of a table.
+
+    A net difference `is_net` has no transactions, so its uncertain writes do not depend on each
+    other. With `has_opaque_index`, it is unknown whether an insert has replaced a deleted row.
+    """
+    database, sql = writes.database, writes.sql
+    if not (sql.is_clustered or sql.is_partitioned or has_opaque_index):
+        return
+    for name in _TABLES:
+        database.execute(f"DELETE FROM {name}")
+    database.executemany("INSERT INTO contents VALUES (?, ?, ?, ?, ?)", _contents(writes))
+    # A row with a row ID gets a new one only in another partition.
+    is_possible = "1" if sql.is_clustered else "substr(first.key, 1, 9) != substr(last.key, 1, 9)"
+    scope = "'row ' || id" if is_net else "txn"
+    database.executescript(_LINK.format(is_possible=is_possible, scope=scope))
+    database.executemany("INSERT INTO cells VALUES (?, ?, ?)", _cells(writes))
+    database.execute(_TIE_CELLS)
+
+
+def _contents(writes: TableWrites) -> Iterator[tuple[object, ...]]:
+    sql = writes.sql
+    condition = "NOT is_lock AND NOT is_vacant"
+    if not sql.is_clustered:
+        condition += " AND (before IS NULL OR after IS NULL)"
+    for before, after, (id, txn) in writes.decoded(_CANDIDATES.format(condition)):
+        old, new = (row and _digest(txn, [row[n] for n in sql.content]) for row in (before, after))
+        changed = [n for n in sql.content if before and after and before[n] != after[n]]
+        if before and after and len(changed) > 1:
+            swaps = (
+                (_digest(txn, n, sorted((before[n], after[n]))), id, before[n] < after[n])
+                for n in changed
+            )
+            writes.database.executemany("INSERT INTO cells VALUES (?, ?, ?)", swaps)
+        yield id, txn, old, new, len(changed) == 1 and changed[0] in sql.numeric
+
+
+def _cells(writes: TableWrites) -> Iterator[tuple[object, ...]]:
+    for before, after, (id, txn) in writes.decoded(_MIXED):
+        for n in writes.sql.content:
+            if before is None or after is None or before[n] != after[n]:
+                for row, is_gained in ((before, False), (after, True)):
+                    if row is not None:
+                        yield _digest(txn, n, row[n]), id, is_gained
+
+
+def _digest(*parts: object) -> bytes:
+    return blake2b(repr(parts).encode(), digest_size=16).digest()

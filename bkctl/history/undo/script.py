@@ -1,0 +1,54 @@
+"""Writes a plan as SQL that is safe to run, also by a client that continues after an error.
+
+TiDB has no conditional statements. The script therefore counts in user variables the statements
+that changed no row, and prepares COMMIT or ROLLBACK from that count. Its last statement fails if
+anything was skipped, so that the client's exit code is 0 only for an exact result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+
+from bkctl.history.undo.marks import MARK
+from bkctl.history.undo.steps import SESSION_SETTINGS, Plan, Step
+
+# After some errors, ROW_COUNT() is 1.
+_COUNT = "SET @skipped = @skipped + (ROW_COUNT() != 1 OR @@error_count > 0)"
+_REPORT = (
+    "SET SESSION sql_mode = IF(@skipped = 0, @@sql_mode, "
+    "'some rows were not reverted; run bkctl undo again to list them')"
+)
+
+
+def script(plan: Plan, *, is_atomic: bool) -> Iterator[str]:
+    """Yield the statements of a plan's script. With `is_atomic`, it is a single transaction."""
+    if next(plan.groups(), None) is None:
+        return
+    yield from SESSION_SETTINGS
+    # After a deadlock has ended a transaction, its other statements must not commit themselves.
+    yield "SET autocommit = 0, @skipped = 0"
+    if is_atomic:
+        yield from _transaction(plan.steps(), is_atomic=True)
+    else:
+        for batch in plan.batches():
+            for is_single, groups in groupby(batch, lambda group: group.size == 1):
+                for part in [list(groups)] if is_single else ([each] for each in groups):
+                    yield from _transaction(plan.steps(part), is_atomic=not is_single)
+    yield "SET autocommit = 1"
+    yield _REPORT
+
+
+def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
+    yield "BEGIN PESSIMISTIC"
+    if is_atomic:
+        yield "SET @skipped_before = @skipped"
+    for step in steps:
+        yield step.statement
+        yield _COUNT
+    yield MARK
+    if is_atomic:
+        yield "SET @end = IF(@skipped = @skipped_before, 'COMMIT', 'ROLLBACK')"
+        yield "PREPARE bkctl_end FROM @end"
+    yield "EXECUTE bkctl_end" if is_atomic else "COMMIT"
+    yield "SET @skipped = @skipped + (@@error_count > 0)"

@@ -1,0 +1,110 @@
+"""Finds the tables that the selected transactions changed, and whether they can be reverted."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec import Struct
+
+from bkctl.history.changes import changed_rows
+from bkctl.history.model import History, Version
+from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.history.undo.constraints import Reference
+from bkctl.tidb.schema.table_info import read_foreign_keys
+
+
+class UndoRequest(Struct, frozen=True):
+    """What to revert: the commits up to `end_ts`, or only those of the transactions `txns`."""
+
+    txns: frozenset[int]
+    end_ts: int
+    overwrites: bool = False
+
+    def selects(self, version: Version) -> bool:
+        """Return whether a version is one of the commits to revert."""
+        return version.commit_ts <= self.end_ts and (not self.txns or version.start_ts in self.txns)
+
+
+class Survey(Struct):
+    """What was selected in a table: by which of the requested `txns`, and the `obstacle` if any."""
+
+    is_changed: bool = False
+    txns: set[int] = set()
+    obstacle: str = ""
+
+
+def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
+    """Return the partitions of each table, and the tables of that name that it has replaced."""
+    found = defaultdict(list)
+    for table in tables:
+        found[table.definitions[-1].info.full_name].append(table)
+    return dict(found)
+
+
+def references(tables: Sequence[PhysicalTable]) -> list[Reference]:
+    """Return the enforced foreign keys of the tables that exist at the end."""
+    newest = (table.definitions[-1].info for table in tables if table.until is None)
+    return [
+        Reference(
+            info.full_name.lower(),
+            tuple(each.folded for each in key.cols or ()),
+            f"{key.database.text or info.database.name}.{key.table.text}".lower(),
+            tuple(each.folded for each in key.ref_cols or ()),
+        )
+        for info in {each.id: each for each in newest if not each.problem}.values()
+        for key in read_foreign_keys(info)
+        if key.is_enforced
+    ]
+
+
+def survey(
+    history: History,
+    parts: Sequence[PhysicalTable],
+    request: UndoRequest,
+    check_live: Callable[[PhysicalTable], str],
+) -> Survey:
+    """Survey a table. Rows move between partitions, so an obstacle in one applies to all."""
+    found = Survey()
+    for part in parts:
+        definitions: set[Definition] = set()
+        is_copy = False
+        for row in changed_rows(history, part):
+            value = row.before
+            for version in row.versions:
+                if version.is_lock:
+                    continue
+                if request.selects(version) and (version.value != value or row.doubt):
+                    definitions.add(part.at(version.commit_ts))
+                    is_copy |= version.commit_ts < part.definitions[0].since
+                    found.txns.update(request.txns & {version.start_ts})
+                value = version.value
+        found.is_changed |= bool(definitions)
+        found.obstacle = found.obstacle or _find_obstacle(
+            history, part, request, definitions, check_live, is_copy=is_copy
+        )
+    return found
+
+
+def _find_obstacle(
+    history: History,
+    table: PhysicalTable,
+    request: UndoRequest,
+    definitions: set[Definition],
+    check_live: Callable[[PhysicalTable], str],
+    *,
+    is_copy: bool,
+) -> str:
+    """Return why rows that were changed under `definitions` cannot be reverted, or ""."""
+    first, gone = table.definitions[0], "it was dropped, truncated or repartitioned"
+    is_original = first.since <= history.start_ts
+    if not request.txns and is_original and table.until and table.until <= request.end_ts:
+        return f"{gone} in this time range, and undo does not revert DDL"
+    if not definitions:
+        return ""
+    if is_copy and not history.is_net:
+        return "DDL copied its rows to a new partition or table in this time range"
+    if reason := gone if table.until else check_live(table):
+        return reason
+    oldest = first if history.is_net else min(definitions, key=lambda each: each.since)
+    return table.describe_conversion(oldest)
