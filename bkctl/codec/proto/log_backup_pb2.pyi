@@ -101,10 +101,118 @@ class Migration(_message.Message):
     DESTRUCT_PREFIX_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     INGESTED_SST_PATHS_FIELD_NUMBER: _ClassVar[int]
-    edit_meta: _containers.RepeatedScalarFieldContainer[bytes]
+    edit_meta: _containers.RepeatedCompositeFieldContainer[MetaEdit]
     truncated_to: int
-    compactions: _containers.RepeatedScalarFieldContainer[bytes]
-    destruct_prefix: _containers.RepeatedScalarFieldContainer[bytes]
+    compactions: _containers.RepeatedCompositeFieldContainer[LogFileCompaction]
+    destruct_prefix: _containers.RepeatedScalarFieldContainer[str]
     version: int
-    ingested_sst_paths: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, edit_meta: _Optional[_Iterable[bytes]] = ..., truncated_to: _Optional[int] = ..., compactions: _Optional[_Iterable[bytes]] = ..., destruct_prefix: _Optional[_Iterable[bytes]] = ..., version: _Optional[int] = ..., ingested_sst_paths: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    ingested_sst_paths: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, edit_meta: _Optional[_Iterable[_Union[MetaEdit, _Mapping]]] = ..., truncated_to: _Optional[int] = ..., compactions: _Optional[_Iterable[_Union[LogFileCompaction, _Mapping]]] = ..., destruct_prefix: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., ingested_sst_paths: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class MetaEdit(_message.Message):
+    __slots__ = ("path", "delete_physical_files", "delete_logical_files", "destruct_self")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    DELETE_PHYSICAL_FILES_FIELD_NUMBER: _ClassVar[int]
+    DELETE_LOGICAL_FILES_FIELD_NUMBER: _ClassVar[int]
+    DESTRUCT_SELF_FIELD_NUMBER: _ClassVar[int]
+    path: str
+    delete_physical_files: _containers.RepeatedScalarFieldContainer[str]
+    delete_logical_files: _containers.RepeatedCompositeFieldContainer[SpansOfFile]
+    destruct_self: bool
+    def __init__(self, path: _Optional[str] = ..., delete_physical_files: _Optional[_Iterable[str]] = ..., delete_logical_files: _Optional[_Iterable[_Union[SpansOfFile, _Mapping]]] = ..., destruct_self: bool = ...) -> None: ...
+
+class SpansOfFile(_message.Message):
+    __slots__ = ("path", "spans", "whole_file_length")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    SPANS_FIELD_NUMBER: _ClassVar[int]
+    WHOLE_FILE_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    path: str
+    spans: _containers.RepeatedCompositeFieldContainer[Span]
+    whole_file_length: int
+    def __init__(self, path: _Optional[str] = ..., spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., whole_file_length: _Optional[int] = ...) -> None: ...
+
+class Span(_message.Message):
+    __slots__ = ("offset", "length")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    length: int
+    def __init__(self, offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
+
+class LogFileCompaction(_message.Message):
+    __slots__ = ("compaction_from_ts", "compaction_until_ts", "artifacts", "artifacts_hash", "input_min_ts", "input_max_ts", "generated_cmeta_files_total_size")
+    COMPACTION_FROM_TS_FIELD_NUMBER: _ClassVar[int]
+    COMPACTION_UNTIL_TS_FIELD_NUMBER: _ClassVar[int]
+    ARTIFACTS_FIELD_NUMBER: _ClassVar[int]
+    ARTIFACTS_HASH_FIELD_NUMBER: _ClassVar[int]
+    INPUT_MIN_TS_FIELD_NUMBER: _ClassVar[int]
+    INPUT_MAX_TS_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_CMETA_FILES_TOTAL_SIZE_FIELD_NUMBER: _ClassVar[int]
+    compaction_from_ts: int
+    compaction_until_ts: int
+    artifacts: str
+    artifacts_hash: int
+    input_min_ts: int
+    input_max_ts: int
+    generated_cmeta_files_total_size: int
+    def __init__(self, compaction_from_ts: _Optional[int] = ..., compaction_until_ts: _Optional[int] = ..., artifacts: _Optional[str] = ..., artifacts_hash: _Optional[int] = ..., input_min_ts: _Optional[int] = ..., input_max_ts: _Optional[int] = ..., generated_cmeta_files_total_size: _Optional[int] = ...) -> None: ...
+
+class LogFileSubcompactions(_message.Message):
+    __slots__ = ("subcompactions",)
+    SUBCOMPACTIONS_FIELD_NUMBER: _ClassVar[int]
+    subcompactions: _containers.RepeatedCompositeFieldContainer[LogFileSubcompaction]
+    def __init__(self, subcompactions: _Optional[_Iterable[_Union[LogFileSubcompaction, _Mapping]]] = ...) -> None: ...
+
+class LogFileSubcompaction(_message.Message):
+    __slots__ = ("meta", "sst_outputs")
+    META_FIELD_NUMBER: _ClassVar[int]
+    SST_OUTPUTS_FIELD_NUMBER: _ClassVar[int]
+    meta: LogFileSubcompactionMeta
+    sst_outputs: _containers.RepeatedCompositeFieldContainer[SstFile]
+    def __init__(self, meta: _Optional[_Union[LogFileSubcompactionMeta, _Mapping]] = ..., sst_outputs: _Optional[_Iterable[_Union[SstFile, _Mapping]]] = ...) -> None: ...
+
+class LogFileSubcompactionMeta(_message.Message):
+    __slots__ = ("cf", "input_max_ts", "input_min_ts", "min_key", "max_key", "table_id", "sources")
+    CF_FIELD_NUMBER: _ClassVar[int]
+    INPUT_MAX_TS_FIELD_NUMBER: _ClassVar[int]
+    INPUT_MIN_TS_FIELD_NUMBER: _ClassVar[int]
+    MIN_KEY_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEY_FIELD_NUMBER: _ClassVar[int]
+    TABLE_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    cf: str
+    input_max_ts: int
+    input_min_ts: int
+    min_key: bytes
+    max_key: bytes
+    table_id: int
+    sources: _containers.RepeatedCompositeFieldContainer[SpansOfFile]
+    def __init__(self, cf: _Optional[str] = ..., input_max_ts: _Optional[int] = ..., input_min_ts: _Optional[int] = ..., min_key: _Optional[bytes] = ..., max_key: _Optional[bytes] = ..., table_id: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[SpansOfFile, _Mapping]]] = ...) -> None: ...
+
+class SstFile(_message.Message):
+    __slots__ = ("name", "sha256", "size")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    sha256: bytes
+    size: int
+    def __init__(self, name: _Optional[str] = ..., sha256: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
+
+class IngestedSSTs(_message.Message):
+    __slots__ = ("rewritten_tables", "as_if_ts", "finished", "backup_uuid")
+    REWRITTEN_TABLES_FIELD_NUMBER: _ClassVar[int]
+    AS_IF_TS_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_UUID_FIELD_NUMBER: _ClassVar[int]
+    rewritten_tables: _containers.RepeatedCompositeFieldContainer[RewrittenTableID]
+    as_if_ts: int
+    finished: bool
+    backup_uuid: bytes
+    def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., finished: bool = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
+
+class RewrittenTableID(_message.Message):
+    __slots__ = ("upstream",)
+    UPSTREAM_FIELD_NUMBER: _ClassVar[int]
+    upstream: int
+    def __init__(self, upstream: _Optional[int] = ...) -> None: ...

@@ -18,17 +18,21 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.log_backup import (
+    BASE,
     LogRange,
     list_log_files,
     read_log_range,
     read_truncation,
 )
 from bkctl.repository.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
+from bkctl.repository.log.compactions import Compactions, Hole, list_subcompactions
 from bkctl.repository.log.damage import Bounds, LogSalvage, Missing
+from bkctl.repository.log.file_times import Times, times_of
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.repository.log.metadata import Part, list_metadata, read_migrations, read_parts
-from bkctl.repository.log.part_index import times_of
+from bkctl.repository.log.metadata import Part, list_metadata, read_parts
+from bkctl.repository.log.migrations import Migrations, read_migrations
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader, Records
+from bkctl.repository.log.restores import read_restores
 from bkctl.repository.log.unlisted import DataFile, data_file
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, table_prefix
@@ -78,6 +82,7 @@ class LogChecker:
         self._found = LogCheck()
         self._table_ids: set[int] = set()
         self._damaged_from = MAX_TS
+        self._has_restores = False
         self._first_needed = 0  # The oldest start timestamp of a commit in the range.
         # The parts of each missing file, reduced to their times.
         self._absent: dict[str, list[_Times]] = {}
@@ -85,7 +90,8 @@ class LogChecker:
     def run(self) -> LogCheck:
         """Run the checks and return their result.
 
-        Raise UsageError if a needed key is missing or wrong, and StorageError if the storage fails.
+        Raise UsageError if a needed key is missing or wrong or the format is unknown, and
+        StorageError if the storage fails.
         """
         storage, backup_dir, found = self._storage, self._backup_dir, self._found
         try:
@@ -93,23 +99,18 @@ class LogChecker:
             task_start_ts = read_log_meta(backup_dir).start_version
             times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
             self._first_needed = times.start_ts
-            unlisted = self._check_files(times)
+            unlisted = self._check_files(times, migrations)
             if read_truncation(backup_dir) > times.start_ts:
                 times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
         except CorruptionError as e:
             self._report(META_NAME, e)
             return found
-        if migrations.unsupported:
-            found.notices.append(
-                f"{migrations.unsupported}, so only br can restore from this log backup, and "
-                "missing data files and values cannot be detected"
-            )
-        else:
-            self._report_absent(times)
-            if unlisted:
-                self._check_unlisted(unlisted, times)
-            if self._joins and not found.findings:
-                self._check_values(times)
+        self._check_restores(times, migrations)
+        self._report_absent(times)
+        if unlisted:
+            self._check_unlisted(unlisted, times)
+        if self._joins and not found.findings:
+            self._check_values(times)
         found.range = replace(
             times, end_ts=max(times.start_ts, min(times.end_ts, self._damaged_from - 1))
         )
@@ -129,10 +130,10 @@ class LogChecker:
             return f"{text}; not all of its data files were read"
         return (
             f"{text}; any time in this range can be restored from an earlier backup that also "
-            "ends in it"
+            f"ends in it{', except for restored tables' if self._has_restores else ''}"
         )
 
-    def _check_files(self, times: LogRange) -> list[DataFile]:
+    def _check_files(self, times: LogRange, migrations: Migrations) -> list[DataFile]:
         """Check the files that the metadata lists, and return the others."""
         # TiKV writes a data file before its metadata, so this order is safe while the task runs.
         names = list_metadata(self._storage, self._backup_dir)
@@ -144,7 +145,7 @@ class LogChecker:
             except NotFoundError:
                 continue  # A truncation has removed it; otherwise its data files are unlisted.
             except CorruptionError as e:
-                self._report(name, e, times_of(name)[0])
+                self._report(name, e, times_of(name).first)
                 continue
             for part in listed:
                 self._table_ids.add(part.info.table_id)
@@ -159,7 +160,53 @@ class LogChecker:
                 else:
                     self._found.files += 1
                     self._check_file(list(of_file), size)
+        self._check_compactions(times, migrations, names, sizes)
         return [file for path, size in sizes.items() if (file := data_file(path, size))]
+
+    def _check_compactions(
+        self, log: LogRange, migrations: Migrations, names: list[str], sizes: dict[str, int]
+    ) -> None:
+        """Check the SST files that stand in for deleted data files."""
+        storage, backup_dir, times = self._storage, self._backup_dir, _commit_times(log)
+        compactions = Compactions(storage, backup_dir, migrations, names, log.start_ts)
+        first = self._first_needed if log.is_truncated else 0
+        for part in compactions.new_parts(Times(first, MAX_TS)):
+            self._table_ids.add(part.info.table_id)
+            if (size := sizes.get(part.path)) is None:
+                self._note_absent([part])
+            else:
+                self._found.files += 1
+                self._check_file([part], size)
+        for path in list(filter(compactions.replaces, self._absent)):
+            del self._absent[path]
+        compactions.check_not_merged()
+        for hole in compactions.holes(times):
+            self._add(hole.name, hole.describe(log), hole.times.first)
+        for each in migrations.compactions:
+            if each.migration == BASE or not each.times.overlaps(times):
+                continue
+            if problem := list_subcompactions(storage, backup_dir, each)[1]:
+                self._found.notices.append(
+                    f"{each.folder} {problem}; br restore point needs them, and so does bkctl once "
+                    "br has deleted the original data files"
+                )
+
+    def _check_restores(self, log: LogRange, migrations: Migrations) -> None:
+        for each in read_restores(self._storage, self._backup_dir, migrations.restores):
+            if not each.times.overlaps(_commit_times(log)):
+                continue
+            if each.problem:
+                what = Hole(each.name, each.problem, each.times).describe(log)
+                self._add(each.name, what, each.times.first)
+                continue
+            self._has_restores = True
+            ids, last = sorted(each.table_ids), each.times.last
+            end = "did not finish" if last == MAX_TS else f"finished at {format_ts(last)}"
+            self._found.notices.append(
+                f"a br restore began at {format_ts(each.times.first)} and {end}; the tables and "
+                f"partitions that it loaded ({len(ids):,}, IDs {min(ids, default=0)} to "
+                f"{max(ids, default=0)}) need a base backup from after it"
+            )
 
     def _note_absent(self, parts: list[Part]) -> None:
         self._absent[parts[0].path] = [
@@ -259,6 +306,10 @@ class LogChecker:
     def _add(self, name: str, what: str, min_ts: int) -> None:
         self._found.findings.append(Finding(name, None, what))
         self._damaged_from = min(self._damaged_from, min_ts)
+
+
+def _commit_times(log: LogRange) -> Times:
+    return Times(log.start_ts + 1, log.end_ts)
 
 
 def _check_records(part: Part, records: Records) -> None:

@@ -14,7 +14,14 @@ from bkctl.maintain.copy.backup import BackupCopy, CopyContext, WantedFile
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
-from bkctl.repository.catalog.log_backup import CHECKPOINT_FOLDER, METADATA_FOLDER, list_log_files
+from bkctl.repository.catalog.log_backup import (
+    BASE,
+    CHECKPOINT_FOLDER,
+    METADATA_FOLDER,
+    MIGRATIONS_FOLDER,
+    list_log_files,
+)
+from bkctl.repository.log.restores import DESCRIPTION_NAME
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 
 _MAX_SMALL_FILE = 1 << 20
@@ -69,8 +76,17 @@ class LogCopy:
             )
         self._write(self._read_small(META_NAME, LOCK_NAME, TAGS_NAME))
         present = list_log_files(self._target, self._target_dir, LOG_DATA_FOLDER)
-        if findings := self._copy(data, present) or self._copy(metadata, present):
-            return findings
+        # br rewrites these in place, and their size can stay the same.
+        for name in data:
+            if name == BASE or name.endswith(f"/{DESCRIPTION_NAME}"):
+                present.pop(name, None)
+        # A migration needs the files that it names, and rewritten metadata needs the migration.
+        migrations = {
+            name: data.pop(name) for name in list(data) if name.startswith(f"{MIGRATIONS_FOLDER}/")
+        }
+        for files in (data, migrations, metadata):
+            if findings := self._copy(files, present):
+                return findings
         check_lock()
         # The truncation point is read last: files before it may have been deleted meanwhile.
         self._write(self._read_small(LOG_TRUNCATION_NAME) | checkpoints)

@@ -13,16 +13,19 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.codec.proto.log_backup_pb2 import Migration
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
+from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.storage.base import NotFoundError, Storage
 
 METADATA_FOLDER = f"{LOG_DATA_FOLDER}/backupmeta"
 CHECKPOINT_FOLDER = f"{LOG_DATA_FOLDER}/global_checkpoint"
 MIGRATIONS_FOLDER = f"{LOG_DATA_FOLDER}/migrations"
+BASE = f"{MIGRATIONS_FOLDER}/BASE"
 
 _CHECKPOINT_SIZE = 8
 _MAX_TEXT = 4096
@@ -77,6 +80,16 @@ def read_log_range(
             f"is after its checkpoint {_time(end_ts)}, so it covers no time"
         )
     return LogRange(start_ts, end_ts, is_truncated=start_ts > task_start_ts)
+
+
+def read_base_truncation(backup_dir: BackupDir) -> int:
+    """Return the point of `br log truncate --clean-up-compactions`, which only BASE has, or 0."""
+    try:
+        with backup_dir.open_file(BASE) as reader:
+            data = reader.read_at(0, reader.size)
+    except NotFoundError:
+        return 0
+    return parsed(Migration, data, f"{backup_dir.where}: {BASE}").truncated_to
 
 
 def _time(ts: int) -> str:

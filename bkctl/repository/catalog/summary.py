@@ -41,7 +41,7 @@ from bkctl.repository.backupmeta.names import (
     PARTS_FOLDER,
     REPORT_NAME,
 )
-from bkctl.repository.catalog.log_backup import read_log_range
+from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals, read_meta_totals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
@@ -341,7 +341,8 @@ def _summarize_log(
     remark = "br log backup; br restore point applies it to a full backup"
     marks = NO_MARKS
     try:
-        restorable = read_log_range(storage, backup_dir, meta.start_version)
+        truncated_to = read_base_truncation(backup_dir)
+        restorable = read_log_range(storage, backup_dir, meta.start_version, truncated_to)
         facts = replace(facts, start_ts=restorable.start_ts, end_ts=restorable.end_ts)
         marks = read_marks(storage, backup_dir)
     except CorruptionError as e:

@@ -20,14 +20,18 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
 from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
+from bkctl.repository.log.compactions import Compactions, Hole
 from bkctl.repository.log.damage import Bounds, DamageCheck, LogSalvage
+from bkctl.repository.log.file_times import Times
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.repository.log.metadata import Part, list_metadata, read_migrations
+from bkctl.repository.log.metadata import Part, list_metadata
+from bkctl.repository.log.migrations import read_migrations
 from bkctl.repository.log.part_index import PartIndex
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader
+from bkctl.repository.log.restores import Restore, read_restores
 from bkctl.repository.log.sorting import sort_batches
 from bkctl.repository.log.unlisted import UnlistedFiles
-from bkctl.repository.log.versions import LogVersion, join_values, sortable
+from bkctl.repository.log.versions import LogVersion, join_values, oldest_start, sortable
 from bkctl.storage.base import Storage
 
 # Longer than any key that TiKV accepts.
@@ -46,12 +50,7 @@ class LogBackup:
         self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
         self.where = backup_dir.where
         meta = read_log_meta(backup_dir)
-        migrations = read_migrations(storage, backup_dir)
-        if migrations.unsupported:
-            raise UsageError(
-                f"{self.where}: cannot read the log backup: {migrations.unsupported}, which bkctl "
-                "does not support; use br restore point"
-            )
+        self._migrations = migrations = read_migrations(storage, backup_dir)
         self.cluster_id, self.task_start_ts = meta.cluster_id, meta.start_version
         self.range = read_log_range(
             storage, backup_dir, meta.start_version, migrations.truncated_to
@@ -62,8 +61,11 @@ class LogBackup:
     @cached_property
     def _index(self) -> PartIndex:
         # Listed after the checkpoint was read, so a running task cannot leave a gap before it.
-        index = PartIndex(self._backup_dir, list_metadata(self._storage, self._backup_dir))
-        if read_truncation(self._backup_dir) > self.range.start_ts:
+        storage, backup_dir, start_ts = self._storage, self._backup_dir, self.range.start_ts
+        names = list_metadata(storage, backup_dir)
+        compactions = Compactions(storage, backup_dir, self._migrations, names, start_ts)
+        index = PartIndex(backup_dir, names, compactions)
+        if read_truncation(backup_dir) > start_ts:
             raise StorageError(f"{self.where}: br log truncate has just run; repeat the command")
         return index
 
@@ -74,6 +76,11 @@ class LogBackup:
         return UnlistedFiles(
             storage, backup_dir, index, lambda: index.add(list_metadata(storage, backup_dir))
         )
+
+    @cached_property
+    def restores(self) -> list[Restore]:
+        """The runs of `br restore` during the task. `versions` lacks the rows that they loaded."""
+        return read_restores(self._storage, self._backup_dir, self._migrations.restores)
 
     def salvaging(self, salvage: LogSalvage) -> LogBackup:
         """Return a view of the log whose reads pass over damage, and record it in `salvage`."""
@@ -88,7 +95,7 @@ class LogBackup:
 
     def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
         view = copy(self)
-        view._index, view.unlisted = self._index, self.unlisted
+        view._index, view.unlisted, view.restores = self._index, self.unlisted, self.restores
         view.salvage, view._needed_ts = salvage, needed_ts
         return view
 
@@ -191,6 +198,10 @@ class LogBackup:
 
     def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[Part]:
         check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts))
+        times = Times(bounds.min_ts, bounds.max_ts)
+        unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
+        holes = [Hole(each.name, each.problem, each.times) for each in unknown]
+        check.pass_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))
         return chain(recovered, self._parts(check, bounds, is_write=True))
@@ -200,11 +211,14 @@ class LogBackup:
         # A long value is logged under its start timestamp, which can be before the time range.
         min_start_ts = None
         for part, records in reader.read(self._writes(check, bounds)):
-            oldest = part.info.min_start_ts
+            oldest = oldest_start(records) if part.is_sst else part.info.min_start_ts
             min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
             yield sortable(records, *astuple(bounds), is_write=True)
         if min_start_ts is not None:
-            older = replace(bounds, min_ts=min_start_ts)
+            older = replace(bounds, min_ts=min(min_start_ts, bounds.min_ts))
+            if self._index.has_guesses:
+                # This loads the metadata of each data file of these times.
+                self.unlisted.between(max(older.min_ts, bounds.min_ts - _DAY), older.max_ts)
             yield from older.entries(reader, self._parts(check, older, is_write=False))
 
 

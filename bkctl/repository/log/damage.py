@@ -17,6 +17,8 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.log.compactions import Hole
 from bkctl.repository.log.metadata import Part
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader
 from bkctl.repository.log.sorting import sort_batches
@@ -133,6 +135,17 @@ class DamageCheck:
             if self._salvage is None:
                 raise DamagedLogError(str(error))
             self._salvage.warnings[f"{error}; looking for its data files instead"] = None
+
+    def pass_holes(self, holes: Iterable[Hole], bounds: Bounds, log: LogRange) -> None:
+        """Record the keys of `holes` in a salvage. Without one, raise DamagedLogError."""
+        for hole in holes:
+            for start, end in [(META, META_END)] * hole.has_schemas + [(TABLE, b"u")]:
+                if max(encode(start), bounds.start) >= min(encode(end), bounds.end):
+                    continue
+                if self._salvage is None:
+                    what = hole.describe(log)
+                    raise DamagedLogError(f"{self._where}: {hole.name} {what}", hole.name, what)
+                self._salvage.add(KeyRange(start, end), f"{hole.name} {hole.problem}")
 
     def intact(self, parts: Iterable[Part]) -> Iterator[Part]:
         """Yield `parts`. A salvage reads them first, and omits the corrupt ones."""

@@ -1,4 +1,4 @@
-"""Parse the `.meta` files and the migrations of a br log backup.
+"""Parse the `.meta` files of a br log backup.
 
 A `.meta` file lists parts. A part holds the records of one Region, table, column family and type
 from one flush. It is a whole data file in metadata version 1, and a byte range of one in version 2.
@@ -8,24 +8,32 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata, Migration
+from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import METADATA_FOLDER, MIGRATIONS_FOLDER, list_log_files
+from bkctl.repository.catalog.log_backup import METADATA_FOLDER, list_log_files
 from bkctl.storage.base import Storage
 
 _PUT = 1
-_NEWEST_MIGRATION = 2
 
 
 class Part(Struct, frozen=True):
-    """A part of the data file `path`, whose size is `file_size`, or 0 if that is unknown."""
+    """A part of the data file `path`, whose size is `file_size`, or 0 if that is unknown.
+
+    A compaction's SST file is one part. If `keys` is set, only these encoded keys of it are read.
+    """
 
     path: str
     file_size: int
     info: DataFileInfo
+    keys: tuple[bytes, bytes] | None = None
+
+    @property
+    def is_sst(self) -> bool:
+        """Whether a compaction wrote the file."""
+        return self.path.endswith(".sst")
 
     @property
     def stored_size(self) -> int:
@@ -55,7 +63,7 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[Part]:
     Raise CorruptionError if the file is corrupt, and UsageError if its version is unknown.
     """
     where = f"{backup_dir.where}: {name}"
-    data = _read(backup_dir, name)
+    data = read_whole(backup_dir, name)
     metadata = parsed(Metadata, data, where)
     if metadata.meta_version not in (0, 1):
         raise UsageError(
@@ -68,16 +76,21 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[Part]:
     # TiKV writes the version last, so a file that is cut between two fields lacks it.
     if not data or (not metadata.meta_version and not metadata.files):
         raise CorruptionError(f"{where}: the file is truncated")
-    if not all(map(_is_valid, parts)):
+    if not all(map(is_valid, parts)):
         raise CorruptionError(f"{where}: the file is corrupt: it describes an invalid data file")
     return parts
 
 
-def _is_valid(part: Part) -> bool:
+def is_log_path(path: str) -> bool:
+    """Return whether a path from a log backup's metadata stays within the log."""
+    return path.startswith(f"{LOG_DATA_FOLDER}/") and not {"", ".", ".."} & set(path.split("/"))
+
+
+def is_valid(part: Part) -> bool:
+    """Return whether TiKV can have written the description of a part."""
     info = part.info
     return (
-        part.path.startswith(f"{LOG_DATA_FOLDER}/")
-        and not {"", ".", ".."} & set(part.path.split("/"))
+        is_log_path(part.path)
         and info.cf in ("write", "default", "")
         and info.type in (0, _PUT)
         and info.min_ts <= info.max_ts
@@ -85,39 +98,7 @@ def _is_valid(part: Part) -> bool:
     )
 
 
-class Migrations(Struct, frozen=True):
-    """The combined effect of a log backup's migrations.
-
-    `unsupported` describes a migration that bkctl cannot apply, and is empty if there is none.
-    """
-
-    truncated_to: int = 0
-    unsupported: str = ""
-
-
-def read_migrations(storage: Storage, backup_dir: BackupDir) -> Migrations:
-    """Read the migrations of a log backup. Raise CorruptionError if one is corrupt."""
-    truncated_to, unsupported = 0, ""
-    for name in sorted(list_log_files(storage, backup_dir, MIGRATIONS_FOLDER)):
-        if not name.endswith(("/BASE", ".mgrt")):
-            continue
-        migration = parsed(Migration, _read(backup_dir, name), f"{backup_dir.where}: {name}")
-        truncated_to = max(truncated_to, migration.truncated_to)
-        if effect := _unsupported_effect(migration):
-            unsupported = unsupported or f"the migration {name} {effect}"
-    return Migrations(truncated_to, unsupported)
-
-
-def _unsupported_effect(migration: Migration) -> str:
-    if migration.version > _NEWEST_MIGRATION:
-        return f"has version {migration.version} (bkctl knows 0 to {_NEWEST_MIGRATION})"
-    if migration.compactions:
-        return "compacts the log into SST files"
-    if migration.ingested_sst_paths:
-        return "adds the SST files of a restore"
-    return "removes data files" if migration.edit_meta or migration.destruct_prefix else ""
-
-
-def _read(backup_dir: BackupDir, name: str) -> bytes:
+def read_whole(backup_dir: BackupDir, name: str) -> bytes:
+    """Return the content of a metadata file; raise CorruptionError if it is missing."""
     with backup_dir.open_index(name) as stored:
         return stored.stream().take(stored.size)

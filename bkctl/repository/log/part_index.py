@@ -8,7 +8,6 @@ if its name shows that it is of another time.
 from __future__ import annotations
 
 import contextlib
-import re
 import sqlite3
 import weakref
 from collections.abc import Iterable, Iterator
@@ -17,13 +16,11 @@ from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.log.compactions import Compactions, Hole
+from bkctl.repository.log.file_times import Times, likely_times_of, times_of
 from bkctl.repository.log.metadata import Part, read_parts
 from bkctl.storage.base import map_concurrently
 
-_TIMES_IN_NAME = re.compile(
-    r"/[0-9a-f]{32}-d[0-9a-f]{16}l([0-9a-f]{16})u([0-9a-f]{16})(?:p[0-9a-f]{16})?\.meta$",
-    re.IGNORECASE,
-)
 _FILES_AT_A_TIME = 8
 # The bytes of an encoded key that hold `t` and the table ID.
 _TABLE_PREFIX = 10
@@ -34,6 +31,7 @@ _SCHEMA = """
     CREATE INDEX by_table ON parts (prefix, is_write, max_ts);
     CREATE TABLE files (path PRIMARY KEY, size, is_encrypted) WITHOUT ROWID;
 """
+_INSERT = "INSERT INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _SELECT = """
     SELECT path, file_size, info FROM parts
     WHERE (prefix = x'' OR prefix BETWEEN :first_prefix AND :last_prefix) AND is_write = :is_write
@@ -43,11 +41,16 @@ _SELECT = """
 
 
 class PartIndex:
-    """The parts that add versions, among those that the `.meta` files `names` list."""
+    """The parts that add versions, among those of the `.meta` files `names` and `compactions`.
 
-    def __init__(self, backup_dir: BackupDir, names: list[str]) -> None:
-        self._backup_dir = backup_dir
-        self._unread: dict[str, tuple[int, int]] = {}
+    `has_guesses` says whether `load` skips files by names that do not prove their times.
+    """
+
+    def __init__(self, backup_dir: BackupDir, names: list[str], compactions: Compactions) -> None:
+        self._backup_dir, self._compactions = backup_dir, compactions
+        self._unread: dict[str, Times] = {}
+        self._compacted_times: Times | None = None
+        self.has_guesses = False
         self._read_names: set[str] = set()
         self._corrupt: dict[str, CorruptionError] = {}
         self.add(names)
@@ -58,14 +61,29 @@ class PartIndex:
 
     def add(self, names: Iterable[str]) -> None:
         """Include the `.meta` files `names`, which may be known already."""
-        self._unread |= {name: times_of(name) for name in names if name not in self._read_names}
+        for name in names:
+            if name not in self._read_names and name not in self._unread:
+                likely = likely_times_of(name)
+                self._unread[name] = likely or times_of(name)
+                self.has_guesses |= likely is not None
         self._read_times = (MAX_TS, 0)
+
+    def stop_guessing(self) -> None:
+        """Make `load` read every file whose name does not prove that it is of another time."""
+        if self.has_guesses:
+            self._unread = {name: times_of(name) for name in self._unread}
+            self._read_times, self.has_guesses = (MAX_TS, 0), False
+
+    def holes(self, min_ts: int, max_ts: int) -> list[Hole]:
+        """Return the records of these times that migrations have removed without a replacement."""
+        self._load_compacted(Times(min_ts, max_ts))
+        return self._compactions.holes(Times(min_ts, max_ts))
 
     def corrupt(self, min_ts: int, max_ts: int) -> list[CorruptionError]:
         """Return the errors of the `.meta` files of these times, whose parts `select` omits."""
         self.load(min_ts, max_ts)
-        times = ((error, *times_of(name)) for name, error in self._corrupt.items())
-        return [error for error, low, high in times if low <= max_ts and high >= min_ts]
+        times = Times(min_ts, max_ts)
+        return [error for name, error in self._corrupt.items() if times_of(name).overlaps(times)]
 
     def has_file(self, path: str) -> bool:
         """Return whether the `.meta` files that are loaded so far name a data file."""
@@ -88,6 +106,7 @@ class PartIndex:
         """
         with _index_errors():
             self.load(min_ts, max_ts)
+            self._load_compacted(Times(min_ts, max_ts))
             bounds = {
                 "first_prefix": start[:_TABLE_PREFIX],
                 "last_prefix": end[:_TABLE_PREFIX],
@@ -98,15 +117,15 @@ class PartIndex:
                 "end": end,
             }
             for path, file_size, info in self._db.execute(_SELECT, bounds):
-                yield Part(path, int(file_size), DataFileInfo.FromString(info))
+                if not self._compactions.replaces(path):
+                    yield Part(path, int(file_size), DataFileInfo.FromString(info), (start, end))
 
     def load(self, min_ts: int, max_ts: int) -> None:
         """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`."""
         if self._read_times[0] <= min_ts and max_ts <= self._read_times[1]:
             return
-        names = [
-            name for name, (low, high) in self._unread.items() if low <= max_ts and high >= min_ts
-        ]
+        wanted = Times(min_ts, max_ts)
+        names = [name for name, times in self._unread.items() if times.overlaps(wanted)]
         for first in range(0, len(names), _FILES_AT_A_TIME):
             batch = names[first : first + _FILES_AT_A_TIME]
             listed = map_concurrently(self._parts_in, batch)
@@ -117,15 +136,23 @@ class PartIndex:
                 for part in parts
             }
             with _index_errors(), self._db:
-                self._db.executemany("INSERT INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+                self._db.executemany(_INSERT, rows)
                 self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files.values())
             for name in batch:
                 del self._unread[name]
             self._read_names.update(batch)
+        if names or not self._read_names:
+            self._compactions.check_not_merged()
         low, high = self._read_times
         if min_ts <= high and low <= max_ts:
             min_ts, max_ts = min(min_ts, low), max(max_ts, high)
         self._read_times = (min_ts, max_ts)
+
+    def _load_compacted(self, times: Times) -> None:
+        if self._compacted_times is None or self._compacted_times & times != times:
+            with _index_errors(), self._db:
+                self._db.executemany(_INSERT, map(_row, self._compactions.new_parts(times)))
+            self._compacted_times = times
 
     def _parts_in(self, name: str) -> list[Part]:
         try:
@@ -133,12 +160,6 @@ class PartIndex:
         except CorruptionError as e:
             self._corrupt[name] = e
             return []
-
-
-def times_of(name: str) -> tuple[int, int]:
-    """Return the bounds of the timestamps that the name of a `.meta` file gives."""
-    match = _TIMES_IN_NAME.search(name)
-    return (0, MAX_TS) if match is None else (int(match[1], 16), int(match[2], 16))
 
 
 def _row(part: Part) -> tuple[object, ...]:

@@ -56,6 +56,18 @@ class PartReader:
 
     def read(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
         """Yield the records of `parts` in batches. Trust them only after the iterator ends."""
+        for is_sst, of_kind in groupby(parts, lambda part: part.is_sst):
+            yield from (self._read_ssts if is_sst else self._read_logs)(of_kind)
+
+    def _read_ssts(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+        from bkctl.repository.log.sst_records import sst_records
+
+        for part in parts:
+            with self._naming(part), self._backup_dir.open_file(part.path) as file:
+                for records in sst_records(part, file):
+                    yield part, records
+
+    def _read_logs(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
         for batch in _batches(parts):
             files = [list(each) for _, each in groupby(batch, lambda part: part.path)]
             fetched = map_concurrently(self._fetch, files) if files[1:] else map(self._fetch, files)
@@ -120,7 +132,8 @@ class PartReader:
         try:
             yield
         except (NotFoundError, CorruptionError) as e:
-            what = f"is corrupt in the part at byte {part.info.range_offset}: {e}"
+            place = "" if part.is_sst else f" in the part at byte {part.info.range_offset}"
+            what = f"is corrupt{place}: {str(e).removeprefix(f'{part.path}: ')}"
             what = "is missing" if isinstance(e, NotFoundError) else what
             message = f"{self._backup_dir.where}: the log file {part.path} {what}"
             raise DamagedLogError(message, part.path, what) from None

@@ -159,7 +159,11 @@ class UnlistedFiles:
             if unknown := [each for each in of_hour if not index.has_file(each.path)]:
                 # The times of a file's metadata overlap both its hour and its smallest timestamp.
                 ends = [(each.min_ts, max(each.min_ts, each.hour)) for each in unknown]
-                index.load(min(late for _, late in ends), max(early for early, _ in ends))
+                times = min(late for _, late in ends), max(early for early, _ in ends)
+                index.load(*times)
+                if index.has_guesses and not all(index.has_file(each.path) for each in unknown):
+                    index.stop_guessing()
+                    index.load(*times)
                 left += (each for each in unknown if not index.has_file(each.path))
         return left
 

@@ -17,13 +17,15 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import format_ts
+from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, encode_ts
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK, parse_write
 from bkctl.repository.log.part_reader import Records
 
 _INVERT = bytes(range(255, -1, -1))
 _LENGTH = struct.Struct(">I")
+_LONGEST_VARINT = 10
 _TS = struct.Struct(">Q")
 # No long value is empty.
 _AMBIGUOUS = b""
@@ -64,6 +66,12 @@ def sortable(
         for key, value in records
         if newest <= (ts := key[-TS_SIZE:]) <= oldest and start <= key < end and value
     ]
+
+
+def oldest_start(records: Records) -> int:
+    """Return the smallest start timestamp of write records, or MAX_TS if there are none."""
+    heads = {value[1 : 1 + _LONGEST_VARINT] for _, value in records if value}
+    return min((decode_uvarint(head, 0)[0] for head in heads), default=MAX_TS)
 
 
 def join_values(

@@ -152,8 +152,8 @@ def test_unsupported_formats_are_refused_by_name(tmp_path):
     with pytest.raises(UsageError, match="has version 3"):
         read(tmp_path)
     (tmp_path / "v1/migrations").mkdir()
-    (tmp_path / "v1/migrations/BASE").write_bytes(Migration(compactions=[b""]).SerializeToString())
-    with pytest.raises(UsageError, match="migration v1/migrations/BASE compacts"):
+    (tmp_path / "v1/migrations/BASE").write_bytes(Migration(version=3).SerializeToString())
+    with pytest.raises(UsageError, match="v1/migrations/BASE: the migration has version 3"):
         read(tmp_path)
     with pytest.raises(UsageError, match="not a log backup"):
         read(br_backup(tmp_path / "full", {"shop.orders": 5}, 10))

@@ -1,0 +1,80 @@
+"""Tell from the name of a log backup's file which timestamps its records can have.
+
+    RESOLVED-UUID.meta                         6.5 to 8.5.2; RESOLVED does not bound the records
+    FLUSH-START-MIN-MAX[-SYNTHETIC...].meta    8.5.3 to 8.5.5
+    FLUSHSTORE-dSTARTlMINuMAX[pFLAGS].meta     8.5.6 and later
+    MIN_MAX_HASH_REGION[_EPOCH].cmeta          a subcompaction
+    DATE/HOUR/STORE/[schema-meta/]MIN-UUID.log the date and the hour are those of MAX, in UTC
+
+Numbers are decimal next to a UUID, and have 16 hexadecimal digits otherwise.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from datetime import datetime, timezone
+
+from msgspec import Struct
+
+from bkctl.codec.tso import compose
+from bkctl.mvcc.format.keys import MAX_TS
+
+_HEX = "[0-9A-Fa-f]{16}"
+_UUID = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_BOUNDED = (
+    re.compile(rf"/{_HEX}{_HEX}-d{_HEX}l({_HEX})u({_HEX})(?:[A-Za-z]{_HEX})*\.meta$"),
+    re.compile(rf"/{_HEX}-{_HEX}-({_HEX})-({_HEX})(?:-SYNTHETIC[0-9A-F]+)?\.meta$"),
+    re.compile(rf"/({_HEX})_({_HEX})_{_HEX}_[\d_]+\.cmeta$"),
+)
+_DATA = re.compile(rf"/(\d{{8}}/\d\d)/\d+/(?:schema-meta/)?(\d{{1,20}})-{_UUID}\.log$")
+_RESOLVED = re.compile(rf"/([1-9]\d{{0,19}})-{_UUID}\.meta$")
+_HOUR_MS = 3_600_000
+_USUAL_LAG = compose(24 * _HOUR_MS)
+
+
+class Times(Struct, frozen=True, gc=False):
+    """The timestamps from `first` to `last`, both inclusive."""
+
+    first: int
+    last: int
+
+    def overlaps(self, other: Times) -> bool:
+        """Return whether a timestamp is in both ranges."""
+        return self.first <= other.last and other.first <= self.last
+
+    def __and__(self, other: Times) -> Times:
+        return Times(max(self.first, other.first), min(self.last, other.last))
+
+
+ALL_TIMES = Times(0, MAX_TS)
+
+
+def span_of(ranges: Iterable[Times]) -> Times:
+    """Return the smallest range that contains `ranges`, or ALL_TIMES if there are none."""
+    listed = list(ranges) or [ALL_TIMES]
+    return Times(min(each.first for each in listed), max(each.last for each in listed))
+
+
+def times_of(name: str) -> Times:
+    """Return the range of the timestamps in a file's keys, or ALL_TIMES if the name lacks it."""
+    times = ALL_TIMES
+    if match := next(filter(None, (pattern.search(name) for pattern in _BOUNDED)), None):
+        times = Times(int(match[1], 16), int(match[2], 16))
+    elif match := _DATA.search(name):
+        try:
+            hour = datetime.strptime(match[1], "%Y%m%d/%H").replace(tzinfo=timezone.utc)
+        except ValueError:
+            return ALL_TIMES
+        times = Times(int(match[2]), compose(int(hour.timestamp()) * 1000 + _HOUR_MS, 0) - 1)
+    return times if times.first <= times.last else ALL_TIMES
+
+
+def likely_times_of(name: str) -> Times | None:
+    """Return the range that a `.meta` file keeps to unless its task stalled, if it has an old name.
+
+    Only the names of the data files can show that no other `.meta` file is needed.
+    """
+    if (match := _RESOLVED.search(name)) is None:
+        return None
+    return Times(int(match[1]) - _USUAL_LAG, int(match[1]) + _USUAL_LAG)
