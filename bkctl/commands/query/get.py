@@ -191,10 +191,12 @@ def open_reader(
     log_backup: LogOptions,
     cipher: Cipher | None,
     window: Callable[[NamedKeys], tuple[bytes, bytes]],
+    *,
+    skips_damaged: bool | None = None,
 ) -> Iterator[ChainReader]:
     """Open the selected backup chain, and warn about the backups that were skipped for it.
 
-    --log is applied to the key range that `window` returns.
+    --log is applied to the key range that `window` returns; see `replayed` for `skips_damaged`.
     """
     from bkctl.repository.read.chain_reader import open_chain
     from bkctl.storage.url import open_storage
@@ -207,7 +209,9 @@ def open_reader(
             request = ReplayRequest(
                 spec, name, at, backups.store_id, cipher, select_keys(None, window)
             )
-            replay = stack.enter_context(replayed(log_backup, request, allow_gaps=True))
+            replay = stack.enter_context(
+                replayed(log_backup, request, allow_gaps=True, skips_damaged=skips_damaged)
+            )
             spec, name, at = replay.storage, replay.name, None
         storage = stack.enter_context(open_storage(spec))
         reader = open_chain(storage, name, at, store_id=backups.store_id, cipher=cipher)

@@ -100,7 +100,14 @@ def scan(
     check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
     keep_memory()
-    opened = open_reader(backup, backups, log_backup, encryption.cipher(), keys.window_among)
+    opened = open_reader(
+        backup,
+        backups,
+        log_backup,
+        encryption.cipher(),
+        keys.window_among,
+        skips_damaged=skip_damaged,
+    )
     with opened as reader, contextlib.ExitStack() as stack:
         stack.enter_context(advising_skip_damaged(is_set=skip_damaged))
         salvage = stack.enter_context(salvaging(reader)) if skip_damaged else None
@@ -258,7 +265,7 @@ def _print_json(found: _LimitedScan) -> None:
                     found.tables.of(each.keys),
                     each.reason,
                 )
-                for each in found.lost
+                for each in (*found.lost, *found.uncertain())
             ]
             yield "lost", OutputRows(("start_key", "end_key", "tables", "reason"), lost)
 

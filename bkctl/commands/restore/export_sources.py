@@ -84,7 +84,13 @@ def open_chain_contents(
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(
                 replayed(
-                    log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice, pd=pd, tls=tls
+                    log_backup,
+                    wanted,
+                    allow_gaps=request.allow_gaps,
+                    advice=advice,
+                    skips_damaged=request.skips_damaged,
+                    pd=pd,
+                    tls=tls,
                 )
             )
             spec, name, at = replay.storage, replay.name, None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -72,6 +73,9 @@ def with_log(
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.work_dir,
     )
+    # Only a restore into a new directory takes --skip-damaged.
+    can_skip = request.target != Path() and not request.update
+    skips_damaged = request.skips_damaged if can_skip else None
     advice = "Select other tables with --filter"
     if not has_tidb:
         advice += (
@@ -79,7 +83,13 @@ def with_log(
             "without these keys"
         )
     with replayed(
-        log_backup, wanted, allow_gaps=request.allow_gaps, advice=advice, pd=cluster.pd, tls=tls
+        log_backup,
+        wanted,
+        allow_gaps=request.allow_gaps,
+        advice=advice,
+        skips_damaged=skips_damaged,
+        pd=cluster.pd,
+        tls=tls,
     ) as replay:
         replaced = replace(request, storage=replay.storage, name=replay.name, at=None)
         yield replaced, replay.empty_indexes

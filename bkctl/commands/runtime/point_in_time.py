@@ -23,6 +23,7 @@ def replayed(
     *,
     allow_gaps: bool,
     advice: str = "",
+    skips_damaged: bool | None = None,
     pd: str | None = None,
     tls: Tls | None = None,
 ) -> Iterator[Replay]:
@@ -30,14 +31,27 @@ def replayed(
 
     If the log lacks some of these keys, warn, or without `allow_gaps` raise UsageError with
     `advice`. If the cluster at `pd` is that of the log, it helps to find such keys.
+    `skips_damaged` is None if the command cannot take --skip-damaged.
     """
+    from bkctl.repository.log.damage import LogSalvage
+    from bkctl.repository.log.part_reader import DamagedLogError
+    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
     from bkctl.repository.replay.backup import replaying
     from bkctl.repository.replay.witnesses import running_cluster
 
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with options.open() as log_backup, running_cluster(pd, tls, log_backup) as cluster:
-            replay = stack.enter_context(replaying(request, log_backup, cluster))
+            salvage = LogSalvage()
+            view = log_backup.salvaging(salvage) if skips_damaged else log_backup
+            try:
+                replay = stack.enter_context(replaying(request, view, cluster))
+            except DamagedLogError as e:
+                if skips_damaged is False:
+                    raise DamagedLogError(f"{e}; {SKIP_DAMAGED_ADVICE}") from e
+                raise
+        for message in salvage.warnings:
+            log.warning("note", message)
         warn_of_skipped(replay.passed_over, replay.warnings)
         if replay.gaps and not allow_gaps:
             more = f" (and {len(replay.gaps) - 1:,} more)" if replay.gaps[1:] else ""

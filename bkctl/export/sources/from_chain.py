@@ -28,7 +28,7 @@ from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
@@ -113,8 +113,10 @@ class ChainContents:
         self._repairs: Repairs | None = None
         if salvage is not None:
             self._skip_damaged(salvage, keys, lost_schemas)
+        # All damage that was skipped in a log is listed, also that of system tables.
+        doubted = keys if reader.is_partial else ALL_KEYS
         self.lost += tuple(
-            self._names.describe(each, "uncertain keys") for each in reader.uncertain(keys)
+            self._names.describe(each, "uncertain keys") for each in reader.uncertain(doubted)
         )
 
     @cached_property

@@ -67,6 +67,7 @@ def log_history(
     """
     end_ts = log.range.end_ts if end_ts is None else end_ts
     log.check_covers(start_ts, end_ts)
+    log = log.needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values:
         yield _LogHistory(storage, chain, values, log, start_ts, end_ts, work_dir, cluster)

@@ -93,6 +93,10 @@ class LogBackup:
         """
         return self._view(self.salvage, ts)
 
+    def strict(self) -> LogBackup:
+        """Return a view of the log whose reads pass over no damage."""
+        return self._view(None)
+
     def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
         view = copy(self)
         view._index, view.unlisted, view.restores = self._index, self.unlisted, self.restores

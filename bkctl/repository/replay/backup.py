@@ -149,7 +149,9 @@ def replaying(
                 store_id=request.store_id,
                 cipher=request.cipher,
             )
-            window = LogWindow(log, _check_base(base, log, at), at, request.work_dir)
+            window = LogWindow(
+                log.needed_through(at), _check_base(base, log, at), at, request.work_dir
+            )
             folder = temporary / f"{_NAME_PREFIX}{at}"
             if folder.name in storage.list_folders():
                 raise UsageError(
@@ -160,6 +162,8 @@ def replaying(
                 with closing(ChainValues(storage, base)) as values:
                     replayer = _Replayer(request, storage, base, values, window, cluster)
                     replay = replayer.write(folder)
+            except DamagedBackupError:
+                raise
             except CorruptionError as e:
                 raise DamagedBackupError(str(e)) from e
         yield replay
@@ -183,7 +187,7 @@ def _check_base(base: ChainReader, log: LogBackup, at: int) -> int:
     elif since < log.range.start_ts:
         problem = (
             f"it has all writes up to {_format_time(since)}, but the log covers only "
-            f"{_format_range(log)}; a backup from within that range is needed"
+            f"{log.range.describe()}; a backup from within that range is needed"
         )
     if problem:
         raise UsageError(f"{backup_dir.where}: cannot apply the log: {problem}")
@@ -331,6 +335,7 @@ class _Replayer:
         )
         data = encode_meta(meta)
         covered = sorted(covered, key=lambda each: each.keys.start_key)
+        salvage = self._log.log.salvage
         report = Report(
             folder.name,
             "ok",
@@ -350,6 +355,7 @@ class _Replayer:
             covered=tuple(covered),
             uncovered=tuple(uncovered),
             complete_through=end_ts,
+            uncertain=() if salvage is None else tuple(salvage.uncertain(selected)),
         )
         window = self._base.chain.summary(base).facts.window or KeyRange(b"", b"")
         settings = {"start_key": window.start_key.hex(), "end_key": window.end_key.hex()}
@@ -389,7 +395,3 @@ def _index_keys(tables: Iterable[TableInfo]) -> KeySet:
 
 def _format_time(ts: int) -> str:
     return f"{ts} ({format_ts(ts)})"
-
-
-def _format_range(log: LogBackup) -> str:
-    return f"{_format_time(log.range.start_ts)} to {_format_time(log.range.end_ts)}"

@@ -349,7 +349,7 @@ class GapFinder:
         last = min([self._ahead.end_ts, *(each.ts - 1 for each in loads if each.ts > log.end_ts)])
         base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
         verdict = self._auditor.audit(
-            log if base_rows is None else replace(log, end_ts=last),
+            log if base_rows is None else replace(self._ahead, end_ts=last),
             self._subject(physical_id, last),
             base_rows,
             rows & known & wanted if base_rows is None else rows,
@@ -382,7 +382,16 @@ class GapFinder:
             elif each not in audited:
                 audited.update(group := self.audited_with(each))
                 if evidence := self.verdict(each, known, wanted).evidence:
-                    yield _ingested(table, group, "", evidence)
+                    yield from self._unless_salvaged(_ingested(table, group, "", evidence))
+
+    def _unless_salvaged(self, gap: Gap) -> Iterator[Gap]:
+        """Yield a gap, or mark its keys as uncertain if skipped damage can explain it."""
+        salvage = self._log.log.salvage
+        if salvage is None or not salvage.losses:
+            yield gap
+            return
+        for keys in gap.keys.ranges:
+            salvage.add(keys, f"the log is damaged, or else {gap.reason}")
 
     def _looking_ahead(self, work: Callable[[], _T]) -> _T:
         """Do `work` with the log after the selected time, or without it if that is unreadable."""
@@ -396,7 +405,10 @@ class GapFinder:
 
     def _look_until(self, ts: int) -> None:
         base, cluster = self._base, self._cluster
-        self._ahead = replace(self._log, end_ts=ts)
+        self._ahead = self._log
+        if ts > self._log.end_ts:
+            # A part that is passed over would look like rows that were never logged.
+            self._ahead = replace(self._log, log=self._log.log.strict(), end_ts=ts)
         self._events = TableEvents(self._ahead, base.records, base.tables)
         observed = None if cluster is None else cluster.observed
         self._scope = TaskScope(self._ahead, base.chain, self._events, observed, self._has_ddl)
