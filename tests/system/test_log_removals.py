@@ -36,7 +36,7 @@ def run(command: str, log: Path, out: Path, *options: object) -> tuple[int, obje
         code = bkctl("restore", *source, "--to", out, "--allow-gaps").code
         return code, rows_of(out) if out.exists() else None
     if command == "scan":
-        outcome = bkctl("scan", *source, "--start-key", "bazaar.orders_r", "--limit", 0)
+        outcome = bkctl("scan", *source, "--start-key", "bazaar.members_r", "--limit", 0)
     else:
         base = bkctl("show", *source[:2], "--json").document
         extra = ("--format", "jsonl") if command == "changes" else ("--filter", "bazaar.*")
