@@ -3,7 +3,8 @@
     python -m tests.system.compatibility.promises NAME
 
 This writes NAME.promises.json in this directory. It uses the program that `import bkctl` finds,
-which must be the release at commit NAME. NAME.tar.zst has the data that the JSON output describes.
+which must be the release at commit NAME. NAME.tar.zst has the data that the JSON output describes,
+unless `stored.SAME_FORMATS` names another archive.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from enum import EnumMeta
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,7 @@ from tests.system.compatibility.stored import Stored
 Promises = dict[str, Any]
 
 
+@cache
 def options() -> Promises:
     """What each command takes: by its names, how it is given, and what it is if it is not."""
     group = typer.main.get_command(cli.app)

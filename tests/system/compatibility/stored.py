@@ -14,6 +14,8 @@ from tests.system.compatibility.make import FOLDER
 
 Pairs = dict[str, str]
 RELEASES = sorted(path.name.removesuffix(".tar.zst") for path in FOLDER.glob("*.tar.zst"))
+# A release that changed no stored format shares the archive of an earlier one.
+SAME_FORMATS = {"d588f2a": "e39df27"}
 
 
 class Stored:
@@ -21,7 +23,7 @@ class Stored:
 
     def __init__(self, release: str, folder: Path) -> None:
         self.folder = folder
-        archive = FOLDER / f"{release}.tar.zst"
+        archive = FOLDER / f"{SAME_FORMATS.get(release, release)}.tar.zst"
         with (
             archive.open("rb") as file,
             zstandard.ZstdDecompressor().stream_reader(file) as stream,
