@@ -5,14 +5,15 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough all-tests collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
 .DEFAULT_GOAL := check
 
+# The tests import a small part of the libraries, which is compiled then.
 $(STAMP): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/pip install --quiet --upgrade pip
-	$(BIN)/pip install --quiet --editable '.[dev]'
-	$(BIN)/python -m compileall -q bkctl examples tests
+	$(BIN)/pip install --quiet --no-compile --editable '.[dev]'
+	$(BIN)/python -m compileall -q bkctl examples
 	touch $(STAMP)
 
 azurite: $(AZURITE)/node_modules/.bin/azurite-blob  ## install the Azure Blob Storage emulator for tests
@@ -32,6 +33,14 @@ test: $(STAMP)  ## run the quick tests (about three minutes)
 thorough: $(STAMP)  ## run the slower tests: complete backups, clusters and cloud emulators
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m thorough -n 4
 
+# One run has one idle tail, and collects the tests less often than `test` and `thorough` together.
+all-tests: $(STAMP)  ## run the quick and the slower tests
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not cluster" -n 4
+
+# Compiles the tests once. Otherwise, each worker of a first run compiles all of them.
+collect: $(STAMP)
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --collect-only -n 0 -qq
+
 soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
 	BKCTL_SOAK=1 $(BIN)/pytest -m "not cluster"
 
@@ -39,7 +48,7 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	$(BIN)/pytest tests/integration -n 0 -vv -rsf
 
-check: format lint types imports test thorough  ## run everything that CI runs
+check: format lint types imports collect all-tests  ## run everything that CI runs
 
 format: $(STAMP)
 	$(BIN)/ruff format --check .

@@ -7,7 +7,7 @@ import shutil
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +23,7 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 # A developer's own emulator must not receive the requests of tests.
 os.environ.pop("STORAGE_EMULATOR_HOST", None)
 
+from bkctl import cli
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
@@ -46,6 +47,9 @@ settings.load_profile("untimed")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 forked.install()
+
+# Building a command's options takes longer than many of the runs that tests make in this process.
+cli._command = cache(cli._command)
 
 
 @pytest.fixture(scope="session", autouse=True)
