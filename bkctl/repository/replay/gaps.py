@@ -497,6 +497,11 @@ class GapFinder:
                 yield each.job.resulting_ids, Load.by("br restore", ts)
             elif _BEING_RESTORED.search(query):
                 yield each.job.resulting_ids, Load.by("bkctl restore --tidb", ts)
+        for restore in self._log.log.restores:
+            first, last = restore.times.first, restore.times.last
+            if last > self._log.start_ts:
+                for ts in (first, max(first, min(last, self._log.end_ts))):
+                    yield restore.table_ids, Load.by("br restore", ts)
         for ts, row in self._events.system_rows("tidb_import_jobs"):
             shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
             ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}

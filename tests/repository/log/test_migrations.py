@@ -19,7 +19,7 @@ from tests.repository.log.test_file_times import NAMES, daily_log
 from tests.repository.log.test_verify import codes
 from tests.support.br.log_migrations import all_metadata, append, compact, migrate, restore, write
 from tests.support.br.log_writer import LogWriter
-from tests.support.br.table_backups import row_key
+from tests.support.br.table_backups import br_backup, row_key
 from tests.support.console import bkctl
 
 START, END = 100, 200
@@ -206,3 +206,21 @@ def test_restores_are_found_also_after_br_has_forgotten_them(tmp_path):
         read(tmp_path)
     assert read(tmp_path, START, 149) == between(commits, START, 149)
     assert codes(tmp_path) == [5, 5, 5]
+
+
+def test_a_restore_concerns_only_its_tables_and_times(tmp_path):
+    tables, log = {"shop.loaded": 7, "shop.other": 5}, tmp_path / "log"
+    LogWriter(log, START).finish(END)
+    restore(log, 130, 140, [7])
+    br_backup(tmp_path / "repo/before", tables, 110)
+
+    def get(table_id: int, handle: int, at: int):
+        source = ("--storage", tmp_path / "repo", "--log", log, "--at", at)
+        return bkctl("get", row_key(table_id, handle).hex(), *source)
+
+    assert [get(7, 110, 129).code, get(5, 110, 150).code] == [0, 0]
+    for at in (135, 150):
+        refused = get(7, 110, at)
+        assert (refused.code, "br restore loaded" in refused.stderr) == (3, True)
+    br_backup(tmp_path / "repo/after", tables, 145)
+    assert get(7, 145, 150).code == 0
