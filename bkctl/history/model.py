@@ -55,10 +55,6 @@ class History(Protocol):
         """Whether this is only the difference between two backups, with one version per key."""
 
     @property
-    def lacks_imports(self) -> bool:
-        """Whether rows are known to have been imported without leaving a trace in this source."""
-
-    @property
     def notes(self) -> Sequence[str]:
         """The warnings about this source to show to the user."""
 

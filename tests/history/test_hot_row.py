@@ -110,7 +110,6 @@ def test_undo_sums_up_later_writes(tmp_path: Path) -> None:
     history = SimpleNamespace(
         start_ts=100,
         is_net=False,
-        lacks_imports=False,
         schemas=lambda *_: ([database], [table]),
         changed=changed,
     )

@@ -119,7 +119,7 @@ def _json(document: Document | None) -> bytes | None:
 
 
 class _NetHistory:
-    is_net, lacks_imports = True, False
+    is_net = True
 
     def __init__(self, old: _Side, new: _Side, old_values: ChainValues) -> None:
         self._old, self._new, self._old_values = old, new, old_values

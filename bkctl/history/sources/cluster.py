@@ -44,7 +44,7 @@ _MOST_SKIPPED = 256
 class ClusterHistory:
     """The versions that a running cluster has in the time range (`start_ts`, `end_ts`]."""
 
-    is_net = lacks_imports = False
+    is_net = False
 
     def __init__(
         self,

@@ -20,10 +20,6 @@ class JoinedHistory:
         self.start_ts, self.end_ts = earlier.start_ts, later.end_ts
 
     @property
-    def lacks_imports(self) -> bool:
-        return self._earlier.lacks_imports
-
-    @property
     def notes(self) -> Sequence[str]:
         return [*self._earlier.notes, *self._later.notes]
 

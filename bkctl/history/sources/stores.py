@@ -40,7 +40,7 @@ _LOCK_PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 class StoreHistory:
     """The versions that TiKV stores have in the time range (`start_ts`, `end_ts`]."""
 
-    is_net = lacks_imports = False
+    is_net = False
 
     def __init__(
         self,

@@ -15,7 +15,6 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.errors import UsageError
 from bkctl.history.changes import select_tables
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
@@ -57,12 +56,6 @@ def plan_undo(
             changed[name] = parts
     if changed:
         _Planner(history, tables, request, plan).run(changed)
-    if history.lacks_imports and plan.total("delete"):
-        raise UsageError(
-            "cannot undo from this log backup: IMPORT INTO ran after the base backup, and an "
-            "updated imported row would be deleted as if it had been inserted. Use a backup that "
-            "was taken after the import, or use only --pd or --db"
-        )
 
 
 class _Planner:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from bkctl.history.changes import changed_rows
-from bkctl.history.model import History, Version
+from bkctl.history.model import HasGaps, History, Version
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.undo.constraints import Reference
 from bkctl.tidb.schema.table_info import read_foreign_keys
@@ -67,6 +67,8 @@ def survey(
     """Survey a table. Rows move between partitions, so an obstacle in one applies to all."""
     found = Survey()
     for part in parts:
+        if isinstance(history, HasGaps):
+            found.obstacle = found.obstacle or history.unobserved(part.id)
         definitions: set[Definition] = set()
         is_copy = False
         for row in changed_rows(history, part):

@@ -31,7 +31,7 @@ _BIGINT, _PRIMARY = 8, 3
 class MemoryHistory:
     """The history of (`start_ts`, `end_ts`], from all versions of each key."""
 
-    is_net, lacks_imports, notes = False, False, ()
+    is_net, notes = False, ()
 
     def __init__(self, infos, versions, start_ts, end_ts):
         self._infos, self._versions = [*infos, MYSQL_TIDB], versions
