@@ -78,7 +78,7 @@ def _version(logged: LogVersion) -> Version:
 
 
 class _LogHistory:
-    is_net = lacks_imports = False
+    is_net = False
 
     def __init__(
         self,
