@@ -14,6 +14,11 @@ _IN_JSON = re.compile(
 )
 
 
+def escape_controls(text: str) -> str:
+    """Return the text with Python's escapes in place of its controls."""
+    return CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
 def escape_in_json(data: bytes) -> bytes:
     """Return equivalent JSON in which all controls are escaped."""
     if data.isascii() and b"\x7f" not in data:
@@ -24,5 +29,4 @@ def escape_in_json(data: bytes) -> bytes:
 def escape_in_lines(data: bytes | memoryview) -> bytes:
     """Return lines of text for a terminal, with Python's escapes for controls and invalid bytes."""
     lines = str(data, "utf-8", "backslashreplace").split("\n")
-    escaped = (CONTROL.sub(lambda found: ascii(found[0])[1:-1], line) for line in lines)
-    return "\n".join(escaped).encode()
+    return "\n".join(map(escape_controls, lines)).encode()

@@ -91,13 +91,6 @@ class Selection(OptionGroup, frozen=True, dict=True):
         """The IDs of the selected transactions, or no IDs if the time range alone selects."""
         return transaction_ids(self.txn_values or ())
 
-    @property
-    def txn(self) -> int | None:
-        """The ID of the only selected transaction."""
-        if len(self.txns) > 1:
-            raise UsageError("specify --txn only once")
-        return min(self.txns, default=None)
-
     def checked_start(self) -> int:
         """Return the start of the time range, or raise UsageError if the options are invalid."""
         if redaction.is_on():
@@ -130,10 +123,3 @@ class Selection(OptionGroup, frozen=True, dict=True):
             )
             error.oldest = missing[0]
             raise error
-
-    def not_found(self, end_ts: int) -> UsageError:
-        """Return the error for a --txn that changed none of the selected rows."""
-        return UsageError(
-            f"--txn {self.txn}: no such transaction has changed the selected rows up to "
-            f"{format_ts(end_ts)}; bkctl changes lists the IDs"
-        )

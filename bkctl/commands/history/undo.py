@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.codec.tso import format_ts, parse_timestamp
+from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, only_if_given
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history
@@ -100,7 +100,7 @@ def undo(
 
     selection.checked_start()
     _check_options(ctx, selection, tidb, apply=apply, overwrite=overwrite)
-    wanted = table_filter(selection.tables)
+    wanted = table_filter(selection.tables, is_strict=True)
     with contextlib.ExitStack() as stack:
         sql = None
         if tidb is not None:
@@ -172,7 +172,11 @@ def _make_plan(
         selection.check_source(is_net=history.is_net)
         if history.is_net:
             history = stack.enter_context(open_history(sources, start_ts, selection.end_ts))
-        end_ts = history.end_ts if selection.end_ts is None else int(selection.end_ts)
+        end_ts = (
+            history.end_ts
+            if selection.end_ts is None
+            else fit_end(selection.end_ts, history.end_ts)
+        )
         if end_ts > history.end_ts and not history.is_net:
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "

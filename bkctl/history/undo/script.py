@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
+from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.history.undo.marks import MARK
 from bkctl.history.undo.steps import SESSION_SETTINGS, Plan, Step
 
@@ -44,11 +45,27 @@ def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
     if is_atomic:
         yield "SET @skipped_before = @skipped"
     for step in steps:
-        yield step.statement
-        yield _COUNT
+        yield from _counted(step.statement)
     yield MARK
     if is_atomic:
         yield "SET @end = IF(@skipped = @skipped_before, 'COMMIT', 'ROLLBACK')"
         yield "PREPARE bkctl_end FROM @end"
     yield "EXECUTE bkctl_end" if is_atomic else "COMMIT"
     yield "SET @skipped = @skipped + (@@error_count > 0)"
+
+
+def _counted(statement: str) -> tuple[str, ...]:
+    """Return the lines that run a statement, and count it if it is skipped.
+
+    SQL has no escapes in names, so a statement with a control character is written in hexadecimal.
+    """
+    if statement.isprintable() or not CONTROL.search(statement):
+        return statement, _COUNT
+    return (
+        f"-- {escape_controls(statement)}",
+        f"SET @statement = _utf8mb4 x'{statement.encode().hex()}'",
+        "PREPARE bkctl_step FROM @statement",
+        "EXECUTE bkctl_step",
+        _COUNT,
+        "DEALLOCATE PREPARE bkctl_step",
+    )

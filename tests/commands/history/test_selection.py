@@ -4,7 +4,7 @@ import pytest
 
 from bkctl.codec.tso import compose, format_ts, physical_ms
 from tests.support.console import bkctl
-from tests.tidb.made import number, row_key, row_v2
+from tests.tidb.made import column, number, row_key, row_v2
 from tests.tidb.stores import opened
 
 
@@ -80,3 +80,45 @@ def test_transaction_that_began_before_the_safe_point(spaced):
     late = bkctl("changes", *db, "--txn", txns[1], "--txn", txns[3], "--gc-safe-point", txns[1] + 2)
     assert late.code == 2
     assert f"Transaction {txns[1]} may have been committed before" in late.stderr
+
+
+def deletes(*options):
+    outcome = bkctl("undo", *options)
+    assert outcome.code == 0, outcome.stderr
+    return outcome.stdout.count("\nDELETE ")
+
+
+def test_undo_selects_what_changes_lists(spaced, tmp_path):
+    db, second, txns = spaced
+    times = [each["time"] for each in listed(*db, "--start-ts", second)]
+    assert deletes(*db, "--start-ts", times[1], "--end-ts", times[2]) == 2
+    (tmp_path / "ids").write_text(f"{txns[1]}\n{txns[2]}\n")
+    selected = "--txn", txns[3], "--txn", f"@{tmp_path / 'ids'}"
+    assert deletes(*db, *selected, "--gc-safe-point", txns[1] + 1) == 3
+
+
+def test_undo_refuses_a_selection_of_which_a_part_is_missing(spaced):
+    db, _, txns = spaced
+    for options, named in (
+        (("--filter", "test.t", "--filter", "test.typo"), "test.typo"),
+        (("--txn", txns[3], "--end-ts", txns[2]), str(txns[3])),
+    ):
+        outcome = bkctl("undo", *db, "--txn", txns[0], *options)
+        assert (outcome.code, outcome.stdout) == (2, "")
+        assert named in outcome.stderr
+
+
+def test_printed_sql_has_no_controls_and_the_exact_names(tmp_path):
+    name = "a\x1b[2J\r\n\x9b\u202eb"
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        table = tidb.create_table("test", name, cols=[column(1, "id", 515, 8), column(2, name)])
+        start = tidb.mark()
+        tidb.insert(table["id"], 1, name.encode())
+        end = tidb.mark()
+    command = "undo", "--db", tmp_path / "store", "--start-ts", start, "--end-ts", end
+    outcome = bkctl(*command)
+    assert (outcome.stdout + outcome.stderr).replace("\n", "").isprintable()
+    (statement,) = bkctl(*command, "--json").document["statements"]
+    assert f"`{name}`" in statement["sql"]
+    assert f"x'{statement['sql'].encode().hex()}'" in outcome.stdout
