@@ -187,11 +187,6 @@ def _make_plan(
         plan_undo(history, wanted, request, plan, check_live)
         plan.notes += history.notes
         selection.check_found(plan.found_txns, history.end_ts)
-    if sources.log.log_url is not None and plan.total("delete"):
-        plan.notes.append(
-            "a log backup does not have rows that were ingested after the base backup, as by TiDB "
-            "Lightning. If such a row was updated, it looks inserted, and the undo deletes it"
-        )
     if sources.pd is None or history.end_ts < recently:
         plan.notes.append(
             f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "

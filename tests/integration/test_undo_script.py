@@ -1,0 +1,86 @@
+"""The printed SQL is safe to run by hand, and an undo recognizes the writes of an earlier one."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from tests.integration.cluster import Cluster, Settings
+from tests.support.console import bkctl
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(release, tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("script"), release, Settings()) as own:
+        own.start()
+        yield own
+
+
+@pytest.fixture
+def sql(cluster):
+    with cluster.sql() as session:
+        session.run("CREATE DATABASE script")
+        session.run("USE script")
+        session.run("CREATE TABLE t (id INT, u INT UNIQUE, v INT, PRIMARY KEY (id) CLUSTERED)")
+        session.run("INSERT INTO t VALUES (1, 1, 10), (2, 2, 20), (3, 3, 30)")
+        yield session
+        session.run("DROP DATABASE script")
+
+
+def commit(sql, statement):
+    sql.run(statement)
+    return json.loads(sql.run("SELECT @@tidb_last_txn_info")[0][0])["start_ts"]
+
+
+def rows(sql):
+    return [tuple(map(int, row)) for row in sql.run("SELECT * FROM t ORDER BY id")]
+
+
+def undo(cluster, txn, *options):
+    return bkctl("undo", "--pd", cluster.pd, "--filter", "script.*", "--txn", txn, *options)
+
+
+def run_file(cluster, text, *options, user="root"):
+    client = shutil.which("mysql") or shutil.which("mariadb") or pytest.skip("no MySQL client")
+    host, port = cluster.tidb.split(":")
+    command = [client, "--no-defaults", "-h", host, "-P", port, "-u", user, *options]
+    return subprocess.run(command, input=text, text=True, capture_output=True, check=False)
+
+
+@pytest.mark.parametrize("options", [(), ("--force",)])
+@pytest.mark.parametrize(
+    "race", ["INSERT INTO t VALUES (1, 7, 70)", "UPDATE t SET v = 0 WHERE id = 9"]
+)
+def test_file_reverts_dependent_rows_together_or_not_at_all(cluster, sql, race, options):
+    printed = undo(cluster, commit(sql, "REPLACE INTO t VALUES (9, 1, 90)"))
+    assert printed.code == 0, printed.stderr
+    sql.run(race)
+    damaged, done = rows(sql), run_file(cluster, printed.stdout, *options)
+    assert (rows(sql), "ERROR" in done.stderr) == (damaged, True)
+    assert done.returncode or options
+
+
+def test_undos_in_reverse_order_recognize_each_other(cluster, sql):
+    original = rows(sql)
+    changes = ("v = v + 1", "id = id + 1 ORDER BY id DESC", "v = v + 1")
+    first, second, third = (commit(sql, f"UPDATE t SET {each}") for each in changes)
+    apply = ("--tidb", cluster.tidb, "--apply")
+    assert undo(cluster, third, *apply).code == 0
+    done = run_file(cluster, undo(cluster, second).stdout)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert (undo(cluster, first, *apply, "--all-or-nothing").code, rows(sql)) == (0, original)
+    assert [undo(cluster, each, *apply).code for each in (first, second)] == [0, 0]
+    assert rows(sql) == original
+
+
+def test_user_without_access_to_system_tables_can_run_the_file(cluster, sql):
+    original = rows(sql)
+    sql.run("CREATE USER IF NOT EXISTS script")
+    sql.run("GRANT SELECT, INSERT, UPDATE, DELETE ON script.* TO script")
+    txn = commit(sql, "UPDATE t SET v = 0")
+    done = run_file(cluster, undo(cluster, txn).stdout, user="script")
+    assert (done.returncode, done.stderr, rows(sql)) == (0, "", original)
+    assert undo(cluster, txn).code == 8
