@@ -22,6 +22,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
 from bkctl.commands.framework.config_file import value_origin, warn_about_misspelled_variables
+from bkctl.commands.framework.declare import explain_point
 from bkctl.commands.framework.help import argument_metavar, write_help
 from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
@@ -254,6 +255,7 @@ class BkctlCommand(TyperCommand):
 
     def _check_and_invoke(self, ctx: Any) -> Any:
         check_repeated_options(self, ctx.meta["bkctl.args"])
+        explain_point("--at", ctx.params.get("at"))
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

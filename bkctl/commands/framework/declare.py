@@ -16,6 +16,7 @@ from bkctl.codec.tso import (
     BeforeMillisecond,
     EndOfMillisecond,
     end_of_millisecond,
+    format_ts,
     is_relative_timestamp,
     names_millisecond,
     parse_timestamp,
@@ -71,6 +72,25 @@ def parse_ts(text: str) -> int:
     except UsageError as e:
         raise typer.BadParameter(str(e)) from None
     return FromClock(ts) if is_relative_timestamp(text) else ts
+
+
+class _StartOfMillisecond(int):
+    """The TSO of a time that was written with milliseconds."""
+
+
+def parse_point(text: str) -> int:
+    """Parse a point in time, to the same TSO as br and TiDB's AS OF TIMESTAMP do."""
+    ts = parse_ts(text)
+    return _StartOfMillisecond(ts) if names_millisecond(text) else ts
+
+
+def explain_point(name: str, value: object) -> None:
+    """Say that the value of the option `name` is before the commits that are listed at its time."""
+    if isinstance(value, _StartOfMillisecond):
+        notify(
+            f"{name} {format_ts(value)} is the start of that millisecond. To include the commits "
+            f"and backups that are listed at that time, specify {name} {end_of_millisecond(value)}"
+        )
 
 
 def parse_start_ts(text: str) -> int:

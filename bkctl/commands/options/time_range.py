@@ -11,27 +11,15 @@ from typing import Annotated
 from bkctl.codec.tso import (
     MAX_TSO,
     compose,
-    end_of_millisecond,
     format_ts,
     is_in_future,
-    names_millisecond,
     parse_timestamp,
 )
-from bkctl.commands.framework.declare import FromClock, option, parse_ts
+from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
-
-
-class _StartOfMillisecond(int):
-    """The TSO of a time that was written with milliseconds."""
-
-
-def _parse_end(text: str) -> int:
-    # The same time must give the same TSO in the next backup's --start-ts, and in br.
-    ts = parse_ts(text)
-    return _StartOfMillisecond(ts) if names_millisecond(text) else ts
 
 
 class Window(OptionGroup, frozen=True, dict=True):
@@ -58,7 +46,7 @@ class Window(OptionGroup, frozen=True, dict=True):
         option(
             "--end-ts",
             metavar="TS",
-            parser=_parse_end,
+            parser=parse_point,
             help=(
                 "Back up the data as of this time (default: now, by PD's clock with --pd). Accepts "
                 "a TSO, an RFC 3339 time, now, or a relative time such as -15m."
@@ -97,13 +85,7 @@ class Window(OptionGroup, frozen=True, dict=True):
 
     def explain_end(self) -> None:
         """Say that a backup lacks the commits that are listed at the time of its --end-ts."""
-        if isinstance(self.end_ts, _StartOfMillisecond):
-            log.info(
-                "notice",
-                f"the backup ends at the start of the millisecond {format_ts(self.end)}. To "
-                "include the commits that are listed at that time, specify --end-ts "
-                f"{end_of_millisecond(self.end)}",
-            )
+        explain_point("--end-ts", self.end_ts)
 
     def warn_of_future(self) -> None:
         """Warn if --end-ts is in the future, because the backup would miss commits made until then.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.commands.framework.declare import option, parse_end_ts
+from bkctl.commands.framework.declare import option, parse_point
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.key_range import check_no_keyspace, resolve_keyspace_id
 from bkctl.commands.options.log_backup import LogOptions
@@ -79,7 +79,7 @@ class BackupChoice(Backups, frozen=True):
         option(
             "--at",
             metavar="TS",
-            parser=parse_end_ts,
+            parser=parse_point,
             help=(
                 "Use the newest backup that ends at or before this time. With --log, use the data "
                 "as of exactly this time."

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.framework.declare import option, parse_end_ts, required
+from bkctl.commands.framework.declare import option, parse_point, required
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogOptions
@@ -202,7 +202,7 @@ At = Annotated[
     option(
         "--at",
         metavar="TS",
-        parser=parse_end_ts,
+        parser=parse_point,
         help=(
             "Export the newest backup that ends at or before this time. With --log or --db, "
             "export the data as of exactly this time."

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.tso import fit_end, format_ts
+from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
@@ -138,7 +138,7 @@ def replaying(
     Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
     a backup or the log is corrupt.
     """
-    at = log.range.end_ts if request.at is None else fit_end(request.at, log.range.end_ts)
+    at = log.range.end_ts if request.at is None else request.at
     log.check_covers(at, at)
     with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
         with open_storage(request.storage) as storage:

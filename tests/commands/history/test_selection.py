@@ -1,5 +1,7 @@
 """Tests that the options select every transaction that they name."""
 
+import re
+
 import pytest
 
 from bkctl.codec.tso import compose, format_ts, physical_ms
@@ -56,14 +58,17 @@ def test_printed_safe_point_is_a_valid_start(spaced):
     assert ids(*db, "--gc-safe-point", second, "--start-ts", format_ts(second)) == txns
 
 
-def test_export_at_a_printed_time_has_its_transaction(spaced, tmp_path):
+def test_export_at_a_printed_time_names_the_tso_that_has_its_transaction(spaced, tmp_path):
     db, second, _ = spaced
-    outcome = bkctl(
-        "export", *db, "--at", format_ts(second), "--to", tmp_path / "out", "--format", "csv"
-    )
-    assert outcome.code == 0, outcome.stderr
-    (file,) = (tmp_path / "out").glob("test.t.*.csv")
-    assert file.read_text().count('"x"') == 1
+
+    def export(at, count):
+        to = tmp_path / str(count)
+        outcome = bkctl("export", *db, "--at", at, "--to", to, "--format", "csv")
+        assert outcome.code == 0, outcome.stderr
+        assert sum(each.read_text().count('"x"') for each in to.glob("test.t.*.csv")) == count
+        return outcome.stderr
+
+    export(re.search(r"specify --at (\d+)", export(format_ts(second), 0))[1], 1)
 
 
 def test_every_id_is_selected_or_named(spaced):
