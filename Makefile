@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough all-tests collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -26,16 +26,13 @@ demo: $(STAMP)  ## back up a sample store, read a row and export a table
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
 
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
+# With ALL=1, the slower tests run too, which is faster than `test` and `thorough` in turn.
 test: $(STAMP)  ## run the quick tests (about three minutes)
-	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not thorough and not cluster"
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(if $(ALL),-m "not cluster" -n 4,-m "not thorough and not cluster")
 
 # These tests spend much of their time waiting, so four run at once on any machine.
 thorough: $(STAMP)  ## run the slower tests: complete backups, clusters and cloud emulators
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m thorough -n 4
-
-# One run has one idle tail, and collects the tests less often than `test` and `thorough` together.
-all-tests: $(STAMP)  ## run the quick and the slower tests
-	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not cluster" -n 4
 
 # Compiles the tests once. Otherwise, each worker of a first run compiles all of them.
 collect: $(STAMP)
@@ -48,7 +45,8 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	$(BIN)/pytest tests/integration -n 0 -vv -rsf
 
-check: format lint types imports collect all-tests  ## run everything that CI runs
+check: format lint types imports collect  ## run everything that CI runs
+	$(MAKE) test ALL=1
 
 format: $(STAMP)
 	$(BIN)/ruff format --check .
