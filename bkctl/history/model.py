@@ -13,6 +13,8 @@ Schemas = tuple[Sequence[DatabaseInfo], Iterator[TableInfo]]
 
 MOST_VERSIONS, MOST_BYTES = 4096, 4 << 20
 """The versions of one key beyond this number or size are processed as a stream."""
+UNDO_MARK = "bkctl_undo"
+"""The name of the absent row of mysql.tidb that each transaction of an undo locks."""
 
 
 class Version(Struct, frozen=True, gc=False):

@@ -19,9 +19,18 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, History, KeyHistory, Schemas, Version
+from bkctl.history.model import (
+    MOST_BYTES,
+    MOST_VERSIONS,
+    UNDO_MARK,
+    History,
+    KeyHistory,
+    Schemas,
+    Version,
+)
 from bkctl.mvcc.format.write import LOCK
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -42,6 +51,7 @@ from bkctl.tidb.tablecodec import META, row_of, table_of
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
+_MARK_SUFFIX = encode(UNDO_MARK.encode())
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
     "added it. A log does not have imported rows"
@@ -209,6 +219,8 @@ class _LogHistory:
         tables = self._schemas.all_tables()
         names = (each.full_name for each in tables if table_id in each.physical_ids)
         name = next(names, f"with the ID {table_id}")
+        if name == "mysql.tidb" and key.endswith(_MARK_SUFFIX):
+            return
         what = f"key {key.hex().upper()}" if table_id is None else f"all rows of the table {name}"
         raise UsageError(
             f"{self._chain.newest[0].where} does not have {what}, so the old values of the "

@@ -8,19 +8,18 @@ replication would then drop them.
 from __future__ import annotations
 
 from bkctl.codec.memcomparable import encode
-from bkctl.history.model import History
+from bkctl.history.model import UNDO_MARK, History
 from bkctl.tidb.schema.meta_reader import Needed
 from bkctl.tidb.tablecodec import TablePart
 
-_NAME = "bkctl_undo"
 _BYTES_FLAG = b"\x01"
 _PRIMARY_INDEX_ID = 1
 
 MARK_SETTINGS = (
     "SET @bkctl_mark = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE table_schema = "
     "'mysql' AND table_name = 'tidb' AND privileges LIKE '%select%' AND privileges LIKE "
-    f"'%update%'), 'DO (SELECT 1 FROM mysql.tidb WHERE variable_name = ''{_NAME}'' FOR UPDATE)', "
-    "'DO 0')",
+    f"'%update%'), 'DO (SELECT 1 FROM mysql.tidb WHERE variable_name = ''{UNDO_MARK}'' "
+    "FOR UPDATE)', 'DO 0')",
     "PREPARE bkctl_mark FROM @bkctl_mark",
 )
 """The statements that prepare `MARK`. It does nothing for a user who may not lock the row."""
@@ -37,7 +36,7 @@ def marked_transactions(history: History) -> set[int]:
     ids = [each.id for each in history.schemas(needed)[1] if each.full_name == "mysql.tidb"]
     # The primary key is clustered in some clusters.
     parts = (TablePart(id, index_id) for id in ids for index_id in (_PRIMARY_INDEX_ID, None))
-    keys = (each.prefix + _BYTES_FLAG + encode(_NAME.encode()) for each in parts)
+    keys = (each.prefix + _BYTES_FLAG + encode(UNDO_MARK.encode()) for each in parts)
     return {
         version.start_ts
         for key in keys

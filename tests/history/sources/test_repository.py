@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import DamagedBackupError, UsageError
-from bkctl.history.model import KeyHistory, Version
+from bkctl.history.model import UNDO_MARK, KeyHistory, Version
 from bkctl.history.sources.backups import backup_history
 from bkctl.history.sources.log import log_history
+from bkctl.history.undo.marks import marked_transactions
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.log.backup import open_log
 from bkctl.repository.read import batch_reader
@@ -119,6 +121,23 @@ def test_only_new_tables_and_partitions_need_no_base(tmp_path):
         for table_id in (7, 8):
             with pytest.raises(UsageError, match="does not have all rows of the table"):
                 of_table(history, table_id)
+
+
+@pytest.mark.parametrize("index_id", [1, None])
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_the_marks_of_undos_need_no_base(tmp_path, index_id, has_schema):
+    br_backup(tmp_path / "repo/a", {"shop.orders": 5}, 10)
+    log = LogWriter(tmp_path / "log", 5)
+    if has_schema:
+        log.meta(
+            b"DBs", b"DB:1", {"id": 1, "db_name": {"O": "mysql", "L": "mysql"}, "state": 5}, 12
+        )
+        log.meta(b"DB:1", b"Table:9", table_info("tidb", 9), 12)
+    log.lock(TablePart(9, index_id).prefix + b"\x01" + encode(UNDO_MARK.encode()), 17, 18)
+    log.finish(20)
+    with from_log(tmp_path, 15) as history:
+        assert marked_transactions(history) == ({17} if has_schema else set())
+        assert history.notes == []
 
 
 def test_the_base_must_be_of_the_same_cluster_and_within_the_log(tmp_path):
