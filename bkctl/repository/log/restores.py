@@ -42,8 +42,12 @@ class Restore(Struct, frozen=True):
 
 def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str]) -> list[Restore]:
     """Return the restores of a log backup, whose migrations name the descriptions `named`."""
-    folders = storage.list_folders(backup_dir.object_name(RESTORES_FOLDER))
-    names = {*named, *(f"{RESTORES_FOLDER}/{folder}/{DESCRIPTION_NAME}" for folder in folders)}
+    names = set(named)
+    for each in storage.list_folders(backup_dir.object_name(RESTORES_FOLDER)):
+        folder = f"{RESTORES_FOLDER}/{each}"
+        # On a file system, a truncation deletes a restore's files but leaves its directories.
+        if any(True for _ in storage.list(backup_dir.object_name(folder))):
+            names.add(f"{folder}/{DESCRIPTION_NAME}")
     found = []
     runs: dict[bytes, dict[str, IngestedSSTs]] = defaultdict(dict)
     for name in sorted(names):

@@ -224,3 +224,12 @@ def test_a_restore_concerns_only_its_tables_and_times(tmp_path):
         assert (refused.code, "br restore loaded" in refused.stderr) == (3, True)
     br_backup(tmp_path / "repo/after", tables, 145)
     assert get(7, 145, 150).code == 0
+
+
+def test_the_empty_directories_of_a_truncated_restore_are_no_damage(tmp_path):
+    commits = busy_log(tmp_path)
+    (files := tmp_path / f"v1/ext_backups/backup-{120:016X}/sst_files").mkdir(parents=True)
+    assert (read(tmp_path), codes(tmp_path)) == (commits, [0, 0, 0])
+    (files / "1.sst").write_bytes(b"rows")
+    with pytest.raises(DamagedBackupError, match="extbackupmeta is missing"):
+        read(tmp_path)
