@@ -130,7 +130,9 @@ class LogBackup:
         bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
         check = self.damage_check()
         try:
-            return next(self._writes(check, bounds), None) is not None
+            # A part that a salvage passes over still shows that the task observes these keys.
+            listed = self._index.select(*astuple(bounds), is_write=True)
+            return next(chain(self._writes(check, bounds), listed), None) is not None
         except DamagedBackupError:
             if through_ts > self._needed_ts:
                 return True
@@ -201,7 +203,7 @@ class LogBackup:
         return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
 
     def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[Part]:
-        check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts))
+        check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
         times = Times(bounds.min_ts, bounds.max_ts)
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
         holes = [Hole(each.name, each.problem, each.times) for each in unknown]

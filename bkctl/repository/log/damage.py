@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
@@ -19,10 +19,11 @@ from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.log.compactions import Hole
+from bkctl.repository.log.file_times import times_of
 from bkctl.repository.log.metadata import Part
 from bkctl.repository.log.part_reader import DamagedLogError, PartReader
 from bkctl.repository.log.sorting import sort_batches
-from bkctl.repository.log.unlisted import DataFile, UnlistedFile
+from bkctl.repository.log.unlisted import DataFile, UnlistedFile, UnlistedFiles
 from bkctl.repository.log.versions import OnMissing, sortable
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.tidb.tablecodec import META, META_END, TABLE, table_of
@@ -129,12 +130,17 @@ class DamageCheck:
                 self._salvage.add(each.keys, _read_unchecked(each.path))
                 yield each.part
 
-    def pass_metadata(self, errors: Iterable[CorruptionError]) -> None:
+    def pass_metadata(self, errors: Mapping[str, CorruptionError], files: UnlistedFiles) -> None:
         """Treat corrupt `.meta` files as lost in a salvage. Without one, raise DamagedLogError."""
-        for error in errors:
+        for name, error in errors.items():
             if self._salvage is None:
                 raise DamagedLogError(str(error))
-            self._salvage.warnings[f"{error}; looking for its data files instead"] = None
+            times = times_of(name)
+            if files.between(times.first, times.last):
+                self._salvage.warnings[f"{error}; looking for its data files instead"] = None
+            else:
+                reason = f"{name} is corrupt, and none of its data files was found"
+                self._salvage.add(KeyRange(b"", b""), reason)
 
     def pass_holes(self, holes: Iterable[Hole], bounds: Bounds, log: LogRange) -> None:
         """Record the keys of `holes` in a salvage. Without one, raise DamagedLogError."""

@@ -79,11 +79,11 @@ class PartIndex:
         self._load_compacted(Times(min_ts, max_ts))
         return self._compactions.holes(Times(min_ts, max_ts))
 
-    def corrupt(self, min_ts: int, max_ts: int) -> list[CorruptionError]:
+    def corrupt(self, min_ts: int, max_ts: int) -> dict[str, CorruptionError]:
         """Return the errors of the `.meta` files of these times, whose parts `select` omits."""
         self.load(min_ts, max_ts)
         times = Times(min_ts, max_ts)
-        return [error for name, error in self._corrupt.items() if times_of(name).overlaps(times)]
+        return {name: e for name, e in self._corrupt.items() if times_of(name).overlaps(times)}
 
     def has_file(self, path: str) -> bool:
         """Return whether the `.meta` files that are loaded so far name a data file."""

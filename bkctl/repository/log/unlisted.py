@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timezone
 from functools import lru_cache
@@ -41,6 +42,8 @@ _NAME = re.compile(rf"{LOG_DATA_FOLDER}/(\d{{8}}/\d\d)/\d+/(?:[^/]+/)?(\d{{1,20}
 _HOUR, _DAY = compose(3_600_000), compose(86_400_000)
 # A commit can be flushed long after its time, but br pauses a task that lags by this many hours.
 _MOST_LAG = 48
+# The seconds that a running flush gets to write its `.meta` file after a data file.
+_FLUSH_SECONDS = 30
 _ZSTD, _ZSTD_MAGIC = 3, b"\x28\xb5\x2f\xfd"
 _CHUNK, _COMPRESSED_CHUNK = 1 << 20, 1 << 12
 _LONGEST_KEY, _LONGEST_SHORT_VALUE = 1 << 16, 255
@@ -84,10 +87,10 @@ def data_file(path: str, size: int) -> DataFile | None:
 @lru_cache(maxsize=64)
 def _start_of(hour: str) -> int | None:
     try:
-        time = datetime.strptime(hour, "%Y%m%d/%H").replace(tzinfo=timezone.utc)
+        start = datetime.strptime(hour, "%Y%m%d/%H").replace(tzinfo=timezone.utc)
     except ValueError:
         return None
-    return compose(int(time.timestamp()) * 1000) if 1970 <= time.year < 4000 else None
+    return compose(int(start.timestamp()) * 1000) if 1970 <= start.year < 4000 else None
 
 
 class UnlistedFiles:
@@ -120,14 +123,28 @@ class UnlistedFiles:
         new = [each for each in files if each.path not in self._examined]
         found = {each.path: self._read(each) for each in self._not_listed(new)}
         if unreadable := [each.file for each in found.values() if each and not each.is_readable]:
-            # Their flush may have been running when the metadata was listed.
-            self._relist()
-            left = {
-                each.path for each in self._not_listed(unreadable) if not self._is_retried(each)
-            }
+            left = {each.path for each in self._left_after_flush(unreadable)}
             found |= {each.path: None for each in unreadable if each.path not in left}
         self._examined |= {each.path: found.get(each.path) for each in new}
         return [unlisted for each in files if (unlisted := self._examined[each.path])]
+
+    def _left_after_flush(self, files: list[DataFile]) -> list[DataFile]:
+        """Return those of the unreadable `files` that stay unlisted once a running flush ends."""
+        began = time.time()
+        while True:
+            self._relist()
+            files = [each for each in self._not_listed(files) if not self._is_retried(each)]
+            written = max(map(self._written_at, files), default=0)
+            if time.time() >= min(written, began) + _FLUSH_SECONDS:
+                return files
+            time.sleep(1)
+
+    def _written_at(self, file: DataFile) -> float:
+        """Return the Unix time of a file's flush, or 0 if its name shows that it is long past."""
+        if file.max_ts + _DAY < compose(int(time.time() * 1000)):
+            return 0
+        info = self._storage.stat(self._backup_dir.object_name(file.path))
+        return 0 if info is None else info.modified
 
     def _list(self, min_ts: int, max_ts: int) -> Iterator[DataFile]:
         """Yield the files that may have timestamps in a range, and list few other hours."""

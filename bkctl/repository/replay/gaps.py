@@ -226,6 +226,7 @@ class GapFinder:
                     (index.is_primary and progress.is_common_handle) or index.vector_index
                 )
                 parts = [TablePart(each, index.id) for each in table.physical_ids]
+                is_inferred = False
                 if index.backfill_state and index.state != PUBLIC:
                     why = "was being added at that time"
                 elif not ingested.isdisjoint(parts):
@@ -234,14 +235,16 @@ class GapFinder:
                     why = "was being added during the base backup"
                 elif is_stored and is_filtered and self._has_writes(table):
                     why = "is not observed by a log backup task with a --filter"
+                    is_inferred = True
                 else:
                     continue
-                yield Gap(
+                gap = Gap(
                     KeySet.of(KeyRange(part.prefix, part.end) for part in parts),
                     f"index `{index.idx_name.text}` of {_describe(table)} {why}, so the log does "
                     "not have all of its entries",
                     (table.id, index.id),
                 )
+                yield from self._unless_salvaged(gap) if is_inferred else [gap]
 
     def _has_writes(self, table: TableInfo) -> bool:
         log, parts = self._log, map(TablePart, table.physical_ids)
@@ -375,7 +378,8 @@ class GapFinder:
         ):
             keys = keys_of_ids([each])
             if reason := self.unobserved(each):
-                yield Gap(keys, f"the log may lack writes to {_describe(table)}, because {reason}")
+                reason = f"the log may lack writes to {_describe(table)}, because {reason}"
+                yield from self._unless_salvaged(Gap(keys, reason))
             elif loads := self.loads(each):
                 yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
                 return
@@ -397,9 +401,12 @@ class GapFinder:
         """Do `work` with the log after the selected time, or without it if that is unreadable."""
         try:
             return work()
-        except (DamagedBackupError, UsageError):
+        except (DamagedBackupError, UsageError) as e:
             if self._ahead == self._log:
                 raise
+            self.warnings.append(
+                f"cannot look for signs of ingested rows in the log after the selected time: {e}"
+            )
         self._look_until(self._log.end_ts)
         return work()
 

@@ -12,6 +12,7 @@ from functools import cached_property
 from itertools import islice
 
 from bkctl.codec.tso import physical_ms
+from bkctl.errors import DamagedBackupError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.replay.table_events import TableEvents
@@ -69,7 +70,7 @@ class TaskScope:
         """Return why the log may lack the writes to a table or partition, or "" if it has them."""
         if self.is_complete:
             return ""
-        rows, log = TablePart(physical_id), self._log.log
+        rows = TablePart(physical_id)
         if self._observed is not None:
             if self._observed.has(KeyRange(rows.prefix, rows.end)):
                 return ""
@@ -80,7 +81,7 @@ class TaskScope:
         if self._has_keys(rows.prefix, rows.end):
             return ""
         if self.is_filtered:
-            if log.has_keys(log.range.start_ts, log.range.end_ts, rows.prefix, rows.end):
+            if self._was_ever_logged(rows):
                 return ""
             return (
                 "the log backup task has a --filter, and the log has no write to this table, so "
@@ -92,6 +93,13 @@ class TaskScope:
                 "it allocated IDs, but the log has no write to it, so the task may not observe it"
             )
         return ""
+
+    def _was_ever_logged(self, rows: TablePart) -> bool:
+        log = self._log.log.strict()
+        try:
+            return log.has_keys(log.range.start_ts, log.range.end_ts, rows.prefix, rows.end)
+        except DamagedBackupError:
+            return False  # A damaged file proves no write.
 
     @cached_property
     def _lacks_system_rows(self) -> bool:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -105,6 +107,32 @@ def test_an_encrypted_flush_that_ends_during_the_read_is_no_loss(tmp_path):
     assert not opened.has_keys(T, T, b"", b"")
     (tmp_path / "later").rename(meta)
     assert not list(opened.versions(T, T + 9))
+
+
+@pytest.mark.parametrize(("age", "ends", "waited"), [(0, True, 3), (0, False, 30), (60, False, 0)])
+def test_a_running_encrypted_flush_is_awaited(tmp_path, monkeypatch, age, ends, waited):
+    log, began, slept = LogWriter(tmp_path, T, key=KEY), to_datetime(T).timestamp() + 100, []
+    log.put(A, LONG, T + 1, T + 10)
+    meta, data = flush(log)
+    os.utime(data, (began - age, began - age))
+    later = meta.rename(tmp_path / "later")
+
+    def sleep(seconds: float) -> None:
+        slept.append(seconds)
+        if ends and len(slept) == waited:
+            later.rename(meta)
+
+    clock = SimpleNamespace(time=lambda: began + sum(slept), sleep=sleep)
+    monkeypatch.setattr(unlisted, "time", clock)
+    assert (verify(log.finish(T + 9)), sum(slept)) == (0 if ends else 5, waited)
+
+
+def test_a_corrupt_meta_file_without_its_data_makes_all_keys_uncertain(tmp_path):
+    meta, data = two_flushes(tmp_path)[1]
+    meta.write_bytes(b"")
+    data.unlink()
+    versions, uncertain = salvaged(tmp_path)
+    assert (len(versions), A in uncertain, C in uncertain) == (1, True, True)
 
 
 def test_only_the_keys_and_times_of_a_lost_flush_are_refused(tmp_path):

@@ -11,6 +11,7 @@ from bkctl.codec.proto import backup_pb2
 from bkctl.history.sources.log import log_history
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.log.backup import open_log
+from bkctl.repository.log.damage import LogSalvage
 from bkctl.repository.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.repository.replay.witnesses import Witness
 from bkctl.storage.local import LocalStorage
@@ -76,11 +77,13 @@ class Scene:
     def allocate(self, table_id: int, value: int, ts: int) -> None:
         self.log.put(hash_range(b"DB:2", b"TID:%d" % table_id)[0], b"%d" % value, ts - 1, ts)
 
-    def gaps(self, at: int = END_TS) -> str:
+    def gaps(self, at: int = END_TS, salvage: LogSalvage | None = None) -> str:
         """Return the reasons for which a replay lacks keys."""
         spec = StorageSpec("local", str(self.folder / "repo"))
         request = ReplayRequest(spec, "base", at, None, None, select_keys(None))
-        with replaying(request, self._open(), self.cluster) as replay:
+        log = self._open().salvaging(salvage) if salvage else self._open()
+        with replaying(request, log, self.cluster) as replay:
+            self.warnings = replay.warnings
             return "\n".join(gap.reason for gap in replay.gaps)
 
     def doubted(self, table_id: int, start_ts: int = BASE_TS) -> list[int]:
@@ -215,3 +218,28 @@ def test_the_ranges_of_the_task_decide(tmp_path):
     scene.cluster = Witness("the cluster", lambda keys, ts: iter(()), observed)
     [reason] = scene.gaps().splitlines()
     assert "`shop`.`plain`, because the log backup task does not observe it" in reason
+
+
+@pytest.mark.parametrize("at", [50, END_TS])
+@pytest.mark.parametrize("has_metadata", [False, True])
+def test_skipped_damage_is_not_refused_as_a_filter(tmp_path, at, has_metadata):
+    scene, salvage = Scene(tmp_path, is_filtered=True), LogSalvage()
+    scene.log.put(entry(FULL, 3), b"0", 19, 20)
+    scene.log.flush()
+    next(tmp_path.rglob("*.log")).unlink()
+    if not has_metadata:
+        next(tmp_path.rglob("*.meta")).write_bytes(b"")
+    scene.write(FULL, 3, 20)
+    assert scene.gaps(at, salvage) == ""
+    uncertain = KeySet.of(each.keys for each in salvage.losses)
+    assert (entry(FULL, 3) in uncertain, row_key(PLAIN, 1) in uncertain) == (True, not has_metadata)
+
+
+def test_later_damage_does_not_hide_a_filter(tmp_path):
+    scene = Scene(tmp_path, is_filtered=True)
+    scene.write(FULL, 3, 20)
+    scene.log.finish(END_TS)
+    later = f"{1:032X}-d{80:016X}l{80:016X}u{90:016X}.meta"
+    (tmp_path / "log/v1/backupmeta" / later).write_bytes(b"")
+    assert "may lack writes to table `shop`.`plain`" in scene.gaps(50)
+    assert "cannot look for signs of ingested rows" in scene.warnings[0]
