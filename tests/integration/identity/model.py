@@ -3,14 +3,14 @@
 The right answer is the history without its bad transactions, in which each good write goes to the
 row that it really went to, whatever key that row then has. A payment adds its amount, and a child
 refers to its parent's identity. A row that an undo lists may instead keep any of the bad
-transactions, but it must have all good writes, and exist at most once.
+transactions in any of its columns, but it must have all good writes, and exist at most once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import combinations, count, pairwise
+from itertools import combinations, count, pairwise, product
 
 from tests.integration.identity.shapes import Table, Values
 
@@ -74,7 +74,7 @@ class Model:
         choices = []
         for who in sorted(everyone, key=lambda who: ("parent" in who[0].columns, who[1])):
             allowed = replays.values() if who in named else [replays[self._bad]]
-            choices.append((who, _distinct([rows.get(who) for rows in allowed])))
+            choices.append((who, _mixtures([rows.get(who) for rows in allowed])))
         return any(
             all(self._is_whole(n, chosen, replays) for n in self._bad)
             for chosen in _matches(choices, [(place[0], row) for place, row in found.items()], {})
@@ -151,8 +151,12 @@ def _by_key(row: Values, rows: _Rows) -> Values:
     return row | {"parent": rows.get(row["parent"], {}).get("id", "unknown")}
 
 
-def _distinct(rows: list[Values | None]) -> list[Values | None]:
-    return [row for n, row in enumerate(rows) if row not in rows[:n]]
+def _mixtures(rows: list[Values | None]) -> list[Values | None]:
+    """Return each row that takes its columns from these rows, and None if that is among them."""
+    whole = [row for row in rows if row]
+    columns = {name: dict.fromkeys(row[name] for row in whole) for row in whole for name in row}
+    mixed = [dict(zip(columns, each, strict=True)) for each in product(*columns.values()) if each]
+    return mixed + [None] * (None in rows)
 
 
 def _matches(
