@@ -117,7 +117,7 @@ def test_undo_sums_up_later_writes(tmp_path: Path) -> None:
     def run() -> None:
         with scratch_database(tmp_path) as scratch:
             plan, request = Plan(scratch), UndoRequest(frozenset({101}), 1 << 20, overwrites=True)
-            planning.plan_undo(history, None, request, plan, lambda table: "")
+            planning.plan_undo(history, None, request, plan)
             [step] = plan.steps()
             assert step.counted_as == "overwritten"
             assert f"SET `v` = '{0:0{SIZE}}' WHERE `id` = 1 " in step.statement

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -50,7 +49,7 @@ Example:
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
 4 transaction locks; 5 a backup is corrupt; 8 the undo leaves rows or tables
-alone, and lists them; 129/130/143 interrupted.
+alone, or damage remains, and lists that; 129/130/143 interrupted.
 """
 
 TiDb = Annotated[
@@ -115,6 +114,8 @@ def undo(
             plan.withdraw()
         elif apply and sql is not None:
             _apply(sql, plan, is_atomic=all_or_nothing)
+        for table, damage in plan.remaining:
+            log.warning("damage_remains", f"table {table}: {damage}")
         if output.json:
             reports.print_undo_json(plan)
         elif apply:
@@ -129,7 +130,7 @@ def undo(
             log.warning("note", "nothing was changed, because not all rows can be reverted")
         elif not apply:
             log.info("summary", "nothing was changed; add --apply to run the statements")
-        if not plan.is_exact:
+        if not plan.is_exact or plan.remaining:
             raise typer.Exit(_INCOMPLETE)
 
 
@@ -161,7 +162,7 @@ def _make_plan(
     overwrite: bool,
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
-    from bkctl.history.undo.live_table import describe_difference
+    from bkctl.history.undo.live_table import LiveTables
     from bkctl.history.undo.plan import plan_undo
     from bkctl.history.undo.survey import UndoRequest
 
@@ -182,9 +183,8 @@ def _make_plan(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
                 f"{history.end_ts} ({format_ts(history.end_ts)})"
             )
-        check_live = partial(describe_difference, sql) if sql else lambda table: ""
         request = UndoRequest(selection.txns, end_ts, overwrite)
-        plan_undo(history, wanted, request, plan, check_live)
+        plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
         plan.notes += history.notes
         selection.check_found(plan.found_txns, history.end_ts)
     if sources.pd is None or history.end_ts < recently:
@@ -209,6 +209,7 @@ def _apply(sql: SqlClient, plan: Plan, *, is_atomic: bool) -> None:
             applier.run_atomically()
         else:
             applier.run()
+        applier.reload()
     except SqlError as e:
         raise ClusterError(
             f"{e}; the undo is incomplete. Repeat the command to revert the remaining rows"

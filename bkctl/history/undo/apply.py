@@ -8,7 +8,8 @@ duplicate value is tried again after the others, which may free that value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, groupby
 
 from msgspec import Struct
@@ -19,7 +20,7 @@ from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import Action, Conflict, Group, Plan, Step
+from bkctl.history.undo.steps import RESET_SETTINGS, Action, Conflict, Group, Plan, Step
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
 
@@ -30,7 +31,10 @@ _TRANSIENT = frozenset({1205, 1213, 3572, 8022, 8028, 9007})
 _INVALID_VALUE = frozenset({1048, 1264, 1265, 1292, 1364, 1366, 1406, 1526, 1748, 3819})
 # The transaction exceeds txn-total-size-limit or tidb_mem_quota_query.
 _TOO_LARGE = frozenset({8004, 8175})
+# An index entry is not the one that TiDB computes from its row.
+_INCONSISTENT = frozenset({8133, 8134, 8138, 8139, 8140, 8141})
 _ATTEMPTS = 5
+_OTHER_VALUES = "TiDB would store other values than the row had, such as in a generated column"
 _SET_BACK = (
     "the row has its old values again, but the source does not show who wrote them; if an earlier "
     "undo did, --pd shows that"
@@ -38,10 +42,11 @@ _SET_BACK = (
 
 
 class _Failure(Struct, frozen=True):
-    """A statement that changed no row, and its error if it had one."""
+    """A statement that changed no row or failed its check, and its error if it had one."""
 
     step: Step
     error: StatementRejectedError | None = None
+    is_inexact: bool = False
 
 
 class Applier:
@@ -85,6 +90,16 @@ class Applier:
                 return
         raise ClusterError("other clients keep changing the rows; nothing was changed")
 
+    def reload(self) -> None:
+        """Make TiDB use the reverted rows of system tables, or record that it does not yet."""
+        for table, statement in self._plan.reloads.items():
+            try:
+                self._sql.rows(statement)
+            except StatementRejectedError as e:
+                damage = f"TiDB does not use the reverted rows until you run {statement} ({e})"
+                self._plan.remaining.append((table, damage))
+        self._plan.reloads.clear()
+
     def _run_batch(self, groups: Sequence[Group], attempt: int = 1) -> None:
         try:
             while groups:
@@ -97,13 +112,15 @@ class Applier:
                     self._examine(group, failure)
                 groups = [each for each in groups if each not in failures]
         except StatementRejectedError as e:
-            if e.code not in _TRANSIENT | _TOO_LARGE or attempt == _ATTEMPTS:
+            if e.code not in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or attempt == _ATTEMPTS:
                 raise
             if len(groups) > 1:
                 self._run_batch(groups[: len(groups) // 2])
                 self._run_batch(groups[len(groups) // 2 :])
             elif e.code in _TOO_LARGE:
                 self._leave_alone(groups[0], f"its group is too large for one transaction ({e})")
+            elif e.code in _INCONSISTENT:
+                self._leave_alone(groups[0], f"its index entries do not match its values ({e})")
             else:
                 self._run_batch(groups, attempt + 1)
 
@@ -135,9 +152,10 @@ class Applier:
         """Find out why a statement had no effect, and record that unless it is tried again."""
         step, error = failure.step, failure.error
         columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
-        found = self._sql.rows(
-            f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
-        )
+        with self._sql.transaction() as transaction, _settings(transaction, step):
+            found = transaction.rows(
+                f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
+            )
         is_reverted = found[0][0] if found else step.outcome == "delete"
         if is_reverted and group.size == 1 and step.action is not Action.UPDATE:
             counts = self._plan.counts[step.table]
@@ -145,7 +163,9 @@ class Applier:
             counts["already_reverted"] += 1
             self._finish([group], 1)
             return
-        if found and step.action is Action.INSERT and group.size == 1:
+        if failure.is_inexact:
+            reason = _OTHER_VALUES
+        elif found and step.action is Action.INSERT and group.size == 1:
             reason = INSERTED_AGAIN
         elif error is not None:
             is_duplicate = error.code == _DUPLICATE
@@ -195,11 +215,31 @@ def _lock(transaction: SqlTransaction, steps: Iterable[Step]) -> None:
 
 def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
     try:
-        return None if transaction.run(step.statement) else _Failure(step)
+        with _settings(transaction, step):
+            if not transaction.run(step.statement):
+                return _Failure(step)
+            if step.check and not transaction.rows(step.check):
+                return _Failure(step, is_inexact=True)
+            return None
     except StatementRejectedError as e:
         if e.code != _DUPLICATE and e.code not in _INVALID_VALUE:
             raise
         return _Failure(step, e)
+
+
+@contextlib.contextmanager
+def _settings(transaction: SqlTransaction, step: Step) -> Iterator[None]:
+    """Apply a step's settings during the block. Any error but a rejection ends the session."""
+    if not step.settings:
+        yield
+        return
+    try:
+        transaction.run(step.prelude)
+        yield
+    except StatementRejectedError:
+        transaction.run(RESET_SETTINGS)
+        raise
+    transaction.run(RESET_SETTINGS)
 
 
 def _literal(value: bytes | None) -> str:

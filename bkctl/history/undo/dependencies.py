@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from bkctl.history.undo.constraints import Role, Token
 from bkctl.history.undo.decide import Decision, Row, Write
+from bkctl.history.undo.literals import UTC
 
 DEPENDENT = "it can be reverted only together with a row that has a conflict"
 VALUE_IN_USE = "a unique value is in use by another row"
@@ -135,6 +136,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     current: Row | None
     decision: Decision
     is_overwritten: bool = False
+    time_zone: str = UTC
 
 
 class Verdict(Struct, frozen=True):

@@ -14,7 +14,11 @@ from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.json_text import json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
 
-NULL = "NULL"
+NULL, UTC = "NULL", "+00:00"
+INVALID_ENUM = "0"
+"""The error value of an ENUM, which a session can write only without a strict SQL mode."""
+
+_FROM_UTC = "CONVERT_TZ(", f", '{UTC}', @@time_zone)"
 # TiDB stores these as UTF-8, and converts them when they are cast to bytes.
 _CONVERTED_CHARSETS = frozenset({"gbk", "gb18030"})
 
@@ -27,9 +31,21 @@ def literals(column: Column, cells: ColumnCells) -> list[str]:
     return found
 
 
-def exact_value(column: Column) -> str:
-    """Return an expression for a column that ignores its collation when it is compared."""
-    name = quoted(column.name.text)
+def for_any_zone(column: Column, literal: str) -> str:
+    """Return an expression that has a literal's value in every time zone, not only in UTC."""
+    if column.type.kind != kinds.TIMESTAMP or literal == NULL or literal.startswith("'0000"):
+        return literal
+    return literal.join(_FROM_UTC)
+
+
+def for_utc(value: str) -> str:
+    """Return the literal from which `for_any_zone` has made an expression."""
+    return value.removeprefix(_FROM_UTC[0]).removesuffix(_FROM_UTC[1])
+
+
+def exact_value(column: Column, expression: str = "") -> str:
+    """Return a column, or an expression of its type, so that comparisons ignore the collation."""
+    name = expression or quoted(column.name.text)
     if column.type.kind not in kinds.TEXTS or column.type.charset == "binary":
         return name
     if column.type.charset in _CONVERTED_CHARSETS:
@@ -59,6 +75,8 @@ def _literals(column: Column, values: ByteStrings) -> list[str]:
     if kind == kinds.JSON:
         return [_json_literal(row, stored) for row, stored in enumerate(values.tolist())]
     texts = kinds.texts(column, values).tolist()
+    if kind == kinds.ENUM:
+        return [bytes_literal(text) if text else INVALID_ENUM for text in texts]
     if kind in kinds.NUMBERS:
         return [text.decode() for text in texts]
     if kind in kinds.TEXTS and column.type.charset == "binary":

@@ -3,13 +3,14 @@
 survey         which tables the selected transactions have changed
 moves          which writes belong to the same row, although its key has changed
 decide         what each row should be
+safeguards     whether SQL can write exactly that row, and in which time zone
 dependencies   which rows can be reverted only together, or not at all
 statements     the SQL for them
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, groupby
 from operator import attrgetter
 
@@ -19,10 +20,16 @@ from bkctl.history.changes import select_tables
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo import moves, table_writes
+from bkctl.history.undo.aftereffects import RELOADS
 from bkctl.history.undo.constraints import Constraints
-from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_DELETED, Author, Decision, RowHistory
+from bkctl.history.undo.counters import Counters
+from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_DELETED, Author, Decision, Row, RowHistory
 from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
+from bkctl.history.undo.index_entries import IndexEntries
+from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
+from bkctl.history.undo.row_ids import has_substitutes
+from bkctl.history.undo.safeguards import Candidate, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.steps import Conflict, LaterWrite, Plan, Step
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
@@ -39,29 +46,41 @@ def plan_undo(
     wanted: TableFilter | None,
     request: UndoRequest,
     plan: Plan,
-    check_live: Callable[[PhysicalTable], str],
+    live: LiveTables | None = None,
 ) -> None:
     """Add the statements and conflicts for the `wanted` tables to `plan`.
 
-    `check_live` returns why the running TiDB's table differs from its newest known definition.
+    Without the running TiDB's tables `live`, rows that depend on the time zone are conflicts.
     """
     tables = physical_tables(history, wanted, with_foreign_keys=True)
     changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
+    names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
     for name, parts in surveyed.items():
-        found = survey(history, parts, request, check_live)
+        found = survey(history, parts, request, live, names)
         plan.found_txns |= found.txns
         if found.obstacle:
             plan.left_out[name] = found.obstacle
         elif found.is_changed:
             changed[name] = parts
+            if found.successor:
+                plan.remaining.append((name, found.successor))
+            if reload := RELOADS.get(name.lower()):
+                plan.reloads[name] = reload
+                plan.notes.append(f"table {name}: the undo ends with {reload}, which TiDB requires")
     if changed:
-        _Planner(history, tables, request, plan).run(changed)
+        _Planner(history, tables, request, plan, live).run(changed)
 
 
 class _Planner:
     def __init__(
-        self, history: History, tables: Sequence[PhysicalTable], request: UndoRequest, plan: Plan
+        self,
+        history: History,
+        tables: Sequence[PhysicalTable],
+        request: UndoRequest,
+        plan: Plan,
+        live: LiveTables | None,
     ) -> None:
+        self._live, self._entries = live, IndexEntries(history, plan.database)
         self._history, self._request, self._plan = history, request, plan
         self._tables, self._references = by_name(tables), references(tables)
         self._marked = marked_transactions(history)
@@ -111,7 +130,7 @@ class _Planner:
         live = [each for each in parts if each.until is None]
         if not live:
             return False
-        sql = TableStatements(live[0].definitions[-1])
+        sql = self._table_statements(live, is_reverted=is_reverted)
         self._statements[sql.name] = sql
         writes = TableWrites(self._plan.database, sql)
         for part in live:
@@ -119,22 +138,48 @@ class _Planner:
         constraints = Constraints(sql, self._references)
         is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
         moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
-        is_selected = False
+        safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
+        is_selected, waiting = False, list[Candidate]()
         for _, own in groupby(writes.by_row(), attrgetter("identity")):
-            is_selected |= self._add_row(writes, constraints, own, is_reverted=is_reverted)
+            id, row, is_exchanged = self._read_row(
+                writes, constraints, own, is_reverted=is_reverted
+            )
+            is_selected |= bool(row.since)
+            if not row.since or not is_reverted:
+                self._add_states(
+                    writes, constraints, id, [row.current] * 4, is_exchanged=is_exchanged
+                )
+                continue
+            waiting.append(Candidate(id, row.since, self._decide(writes, row), is_exchanged))
+            if safeguards.is_batch_full(waiting):
+                self._add_outcomes(writes, constraints, safeguards.check(waiting))
+                waiting = []
+        self._add_outcomes(writes, constraints, safeguards.check(waiting))
+        self._plan.remaining += ((sql.name, each) for each in sorted(safeguards.remaining))
         return is_selected
 
-    def _add_row(
+    def _table_statements(
+        self, parts: Sequence[PhysicalTable], *, is_reverted: bool
+    ) -> TableStatements:
+        counters = Counters(parts[0], self._live if is_reverted else None)
+        substitutes = counters.has_lowered_shard_bits or any(
+            has_substitutes(self._history, each) for each in parts
+        )
+        safe_row_id = counters.safe_row_id if substitutes else None
+        return TableStatements(parts[0].definitions[-1], safe_row_id)
+
+    def _read_row(
         self,
         writes: TableWrites,
         constraints: Constraints,
         own: Iterable[RowWrite],
         *,
         is_reverted: bool,
-    ) -> bool:
-        """Decide a row, and add it to the dependencies. Return whether it has a selected write."""
+    ) -> tuple[int, RowHistory, bool]:
+        """Return a row's number, its history, and whether it may have been exchanged."""
         id, name, dependencies = next(self._ids), writes.sql.name, self._dependencies
-        row = RowHistory(writes.sql.automatic)
+        # Like ON UPDATE columns, generated ones change with other columns, and cause no conflict.
+        row = RowHistory(writes.sql.automatic.union(writes.sql.generated))
         is_exchanged = False
         for each in own:
             write = each.write
@@ -156,26 +201,50 @@ class _Planner:
             if write.author == Author.OTHER and is_reverted:
                 self._whereabouts.add_write(id, write.ts, ties)
             is_exchanged |= bool(ties)
-        states, is_lost = [row.current] * 4, False
-        if row.since and is_reverted:
-            decision = self._decide(writes, row)
-            overwrites = bool(decision.reason) and self._request.overwrites and not row.has_doubt
-            outcome = Outcome(name, row.before, row.after, row.current, decision, overwrites)
-            dependencies.add_outcome(id, row.since, outcome)
-            states = [row.before, row.after, row.current, decision.wanted]
-            is_lost = bool(decision.reason) and not overwrites
-        if is_exchanged:
-            last = states[-1] or row.current
-            where = last and condition_of(last)
-            self._whereabouts.add_row(id, name, where or None, row.since if is_lost else None)
-        dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
-        return bool(row.since)
+        return id, row, is_exchanged
 
-    def _decide(self, writes: TableWrites, row: RowHistory) -> Decision:
+    def _decide(self, writes: TableWrites, row: RowHistory) -> Outcome:
         keys = [key_of(each) for each in (row.before, row.after, row.current) if each]
         if keys and writes.is_reverted(keys):
-            return Decision(row.current)
-        return row.decide(overwrites=self._request.overwrites)
+            decision = Decision(row.current)
+        else:
+            decision = row.decide(overwrites=self._request.overwrites)
+        if decision.wanted and writes.sql.generated:
+            wanted = writes.sql.with_generated(decision.wanted, row.before, row.current)
+            decision = replace(decision, wanted=wanted)
+        overwrites = bool(decision.reason) and self._request.overwrites and not row.has_doubt
+        return Outcome(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
+
+    def _add_outcomes(
+        self, writes: TableWrites, constraints: Constraints, rows: Iterable[Candidate]
+    ) -> None:
+        for row in rows:
+            outcome = row.outcome
+            self._dependencies.add_outcome(row.id, row.since, outcome)
+            states = [outcome.before, outcome.after, outcome.current, outcome.decision.wanted]
+            is_lost = bool(outcome.decision.reason) and not outcome.is_overwritten
+            lost_at = row.since if is_lost else None
+            self._add_states(
+                writes, constraints, row.id, states, lost_at, is_exchanged=row.is_exchanged
+            )
+
+    def _add_states(
+        self,
+        writes: TableWrites,
+        constraints: Constraints,
+        id: int,
+        states: Sequence[Row | None],
+        lost_at: int | None = None,
+        *,
+        is_exchanged: bool,
+    ) -> None:
+        """Record a row as it is before the selected writes, after them, now, and as wanted."""
+        if is_exchanged:
+            last = states[-1] or states[-2]
+            self._whereabouts.add_row(
+                id, writes.sql.name, condition_of(last) if last else None, lost_at
+            )
+        self._dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
 
     def _steps(self, verdict: Verdict) -> Iterator[Step]:
         """Yield a row's statements, and record its conflict."""
@@ -204,7 +273,12 @@ class _Planner:
             plan.add_later_write(LaterWrite(sql.name, condition_of(wanted), kept))
         replaces, is_uncertain = verdict.is_donor, decision.is_uncertain
         for step in sql.steps(
-            outcome.after, current, wanted, replaces=replaces, is_uncertain=is_uncertain
+            outcome.after,
+            current,
+            wanted,
+            replaces=replaces,
+            is_uncertain=is_uncertain,
+            time_zone=outcome.time_zone,
         ):
             yield replace(step, counted_as=counted_as)
 

@@ -12,10 +12,11 @@ from itertools import groupby
 
 from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import SESSION_SETTINGS, Plan, Step
+from bkctl.history.undo.steps import RESET_SETTINGS, SESSION_SETTINGS, Plan, Step
 
 # After some errors, ROW_COUNT() is 1.
 _COUNT = "SET @skipped = @skipped + (ROW_COUNT() != 1 OR @@error_count > 0)"
+_COUNT_ERROR = "SET @skipped = @skipped + (@@error_count > 0)"
 _REPORT = (
     "SET SESSION sql_mode = IF(@skipped = 0, @@sql_mode, "
     "'some rows were not reverted; run bkctl undo again to list them')"
@@ -24,7 +25,9 @@ _REPORT = (
 
 def script(plan: Plan, *, is_atomic: bool) -> Iterator[str]:
     """Yield the statements of a plan's script. With `is_atomic`, it is a single transaction."""
+    reloads = dict.fromkeys(plan.reloads.values())
     if next(plan.groups(), None) is None:
+        yield from reloads
         return
     yield from SESSION_SETTINGS
     # After a deadlock has ended a transaction, its other statements must not commit themselves.
@@ -34,10 +37,23 @@ def script(plan: Plan, *, is_atomic: bool) -> Iterator[str]:
     else:
         for batch in plan.batches():
             for is_single, groups in groupby(batch, lambda group: group.size == 1):
-                for part in [list(groups)] if is_single else ([each] for each in groups):
-                    yield from _transaction(plan.steps(part), is_atomic=not is_single)
+                if is_single:
+                    yield from _independent(plan.steps(list(groups)))
+                    continue
+                for group in groups:
+                    yield from _transaction(plan.steps([group]), is_atomic=True)
     yield "SET autocommit = 1"
+    for statement in reloads:
+        yield statement
+        yield _COUNT_ERROR
     yield _REPORT
+
+
+def _independent(steps: Iterable[Step]) -> Iterator[str]:
+    """Yield transactions for unrelated rows. A row with a check needs one that it can roll back."""
+    for has_check, own in groupby(steps, lambda step: bool(step.check)):
+        for part in ([each] for each in own) if has_check else [own]:
+            yield from _transaction(part, is_atomic=has_check)
 
 
 def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
@@ -45,27 +61,35 @@ def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
     if is_atomic:
         yield "SET @skipped_before = @skipped"
     for step in steps:
-        yield from _counted(step.statement)
+        if step.settings:
+            yield step.prelude
+        yield from _lines(step.statement, _COUNT)
+        if step.check:
+            yield from _lines(
+                f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR
+            )
+        if step.settings:
+            yield RESET_SETTINGS
     yield MARK
     if is_atomic:
         yield "SET @end = IF(@skipped = @skipped_before, 'COMMIT', 'ROLLBACK')"
         yield "PREPARE bkctl_end FROM @end"
     yield "EXECUTE bkctl_end" if is_atomic else "COMMIT"
-    yield "SET @skipped = @skipped + (@@error_count > 0)"
+    yield _COUNT_ERROR
 
 
-def _counted(statement: str) -> tuple[str, ...]:
-    """Return the lines that run a statement, and count it if it is skipped.
+def _lines(statement: str, count: str) -> tuple[str, ...]:
+    """Return the lines that run a statement, and then `count`, which records a failure.
 
     SQL has no escapes in names, so a statement with a control character is written in hexadecimal.
     """
     if statement.isprintable() or not CONTROL.search(statement):
-        return statement, _COUNT
+        return statement, count
     return (
         f"-- {escape_controls(statement)}",
         f"SET @statement = _utf8mb4 x'{statement.encode().hex()}'",
         "PREPARE bkctl_step FROM @statement",
         "EXECUTE bkctl_step",
-        _COUNT,
+        count,
         "DEALLOCATE PREPARE bkctl_step",
     )

@@ -1,27 +1,36 @@
 """Builds the statements that turn a row from its current values into the wanted ones.
 
-The last field of a row is its place: its key in hexadecimal, a space, and the condition that
-selects it.
+A row has the columns that a statement can set, and then the stored generated columns. Its last
+field is its place: its key in hexadecimal, a space, and the condition that selects it.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.literals import exact_value, literals
-from bkctl.history.undo.steps import Action, Step, Values
-from bkctl.tidb.schema.ddl import quoted
+from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
+from bkctl.history.undo.literals import (
+    INVALID_ENUM,
+    UTC,
+    exact_value,
+    for_any_zone,
+    for_utc,
+    literals,
+)
+from bkctl.history.undo.row_ids import row_id_of, substitute
+from bkctl.history.undo.steps import LENIENT_MODE, Action, Step, Values
+from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW, Column
-from bkctl.tidb.tablecodec import RECORD_SIZE, table_of
+from bkctl.tidb.tablecodec import table_of
 from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.table_decoder import data_columns
+from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 _ROW_ID = "_tidb_rowid"
-_QUOTED_NAME = re.compile(r"`((?:[^`]|``)+)`")
 
 
 def key_of(row: Row) -> bytes:
@@ -43,18 +52,31 @@ class TableStatements:
     - `automatic`: of the columns with ON UPDATE CURRENT_TIMESTAMP.
     - `numeric`: of numbers and times.
     - `content`: of the columns that stay as they are when a row only moves to another key.
+
+    `generated` are the positions of the stored generated columns in a row. If rows can have
+    substitute IDs, `safe_row_id` returns the ID under which to insert one.
     """
 
-    def __init__(self, definition: Definition) -> None:
-        self._definition = definition
+    def __init__(
+        self, definition: Definition, safe_row_id: Callable[[int], int] | None = None
+    ) -> None:
+        self._definition, self._safe_row_id = definition, safe_row_id
+        self.has_substitutes = safe_row_id is not None
         info, self.model = definition.info, definition.model
         self.name = info.full_name
         self.columns = data_columns(self.model)
         self.is_clustered, self.is_partitioned = self.model.is_clustered, bool(info.partitions)
         self._names = [quoted(each.name.text) for each in self.columns]
-        self._exact = [exact_value(each) for each in self.columns]
+        self.expressions = Expressions(self.model)
+        generated = [each for each in self.model.columns if each.generated_expr_string]
+        self._stored = [*self.columns, *(each for each in generated if each.generated_stored)]
+        self._folded = [each.name.folded for each in self._stored]
+        self._exact = [exact_value(each) for each in self._stored]
+        self._enums = [n for n, each in enumerate(self.columns) if each.type.kind == kinds.ENUM]
         self.places = {each.name.folded: n for n, each in enumerate(self.columns)}
         self.automatic = {n for n, each in enumerate(self.columns) if each.has(ON_UPDATE_NOW)}
+        self.generated = range(len(self.columns), len(self._stored))
+        self._inputs = {n: self.sources_of([self._folded[n]]) for n in self.generated}
         numeric = kinds.NUMBERS | kinds.MOMENTS
         self.numeric = {n for n, each in enumerate(self.columns) if each.type.kind in numeric}
         fixed = {*self.sources_of(self._placing_columns()), *self.automatic}
@@ -67,15 +89,8 @@ class TableStatements:
 
     def sources_of(self, names: Iterable[str]) -> list[int]:
         """Return the positions of these columns, or of those from which they are generated."""
-        expressions = {each.name.folded: each.generated_expr_string for each in self.model.columns}
-        found = set()
-        for name in names:
-            if name in self.places:
-                found.add(self.places[name])
-            else:
-                used = set(_names_in(expressions.get(name, ""))) - {name}
-                found.update(self.sources_of(used))
-        return sorted(found)
+        known = (name for name in names if name in self.expressions.columns)
+        return sorted({self.places[one] for name in known for one in self.expressions.inputs(name)})
 
     def _placing_columns(self) -> list[str]:
         """Return the names of the columns that can determine a row's key."""
@@ -84,29 +99,61 @@ class TableStatements:
             return primary
         if not self.is_partitioned or (partition := self.model.partition) is None:
             return []
-        named = [*_names_in(partition.expr), *(each.folded for each in partition.columns or ())]
+        named = self.expressions.partition_columns(partition)
         return named or primary
 
     def decode(self, images: Sequence[tuple[bytes, bytes]]) -> list[Row]:
         """Return the rows for some keys and stored values."""
         keys, stored = [key for key, _ in images], [value for _, value in images]
         with decoding(self._definition, keys, stored) as rows:
-            values = [literals(column, rows.cells(column)) for column in self.columns]
+            values = [self._literals(column, rows) for column in self._stored]
             if self.is_clustered:
                 parts = [
-                    [f"{_key_comparison(each)} {one}" for one in literals(each, rows.cells(each))]
+                    [f"{_key_comparison(each)} {one}" for one in self._literals(each, rows)]
                     for each in self.model.primary_columns
                 ]
                 conditions = [" AND ".join(row) for row in zip(*parts, strict=True)]
             else:
-                conditions = [f"{_ROW_ID} = {_row_id(key)}" for key in keys]
+                conditions = [self._row_id_condition(row_id_of(key)) for key in keys]
         places = (f"{key.hex()} {where}" for key, where in zip(keys, conditions, strict=True))
         return list(zip(*values, places, strict=True))
+
+    def _literals(self, column: Column, rows: TableRows) -> list[str]:
+        found = literals(column, rows.cells(column))
+        if self.expressions.has_zoned_values:
+            return [for_any_zone(column, each) for each in found]
+        return found
+
+    def _row_id_condition(self, row_id: int) -> str:
+        if self._safe_row_id is None or row_id < 0:
+            return f"{_ROW_ID} = {row_id}"
+        return f"{_ROW_ID} IN ({row_id}, {substitute(row_id)})"
+
+    def by_name(self, row: Row) -> Literals:
+        """Return a row's stored values by the names of their columns in lowercase."""
+        return dict(zip(self._folded, row, strict=False))
+
+    def with_generated(self, wanted: Row, before: Row | None, current: Row | None) -> Row:
+        """Return a wanted row in which each generated column belongs to its inputs."""
+        row = list(wanted)
+        for n, inputs in self._inputs.items():
+            same = (one for one in (before, current) if one and _agree(one, wanted, inputs))
+            known = [each[n] for each in same]
+            if wanted[n] not in known:
+                row[n] = known[0] if known else UNKNOWN_VALUE
+        return tuple(row)
+
+    def can_update(self, current: Row, wanted: Row) -> bool:
+        """Return whether an UPDATE suffices. It recomputes a column only if an input changes."""
+        return key_of(current) == key_of(wanted) and not any(
+            current[n] != wanted[n] and _agree(current, wanted, inputs)
+            for n, inputs in self._inputs.items()
+        )
 
     def describe(self, columns: Iterable[int], *rows: Row | None) -> list[Values]:
         """Return some columns of the rows before the change, after it, and now."""
         return [
-            Values(self.columns[n].name.text, *(None if row is None else row[n] for row in rows))
+            Values(self.columns[n].name.text, *(for_utc(row[n]) if row else None for row in rows))
             for n in columns
             if n < len(self.columns)
         ]
@@ -119,26 +166,27 @@ class TableStatements:
         *,
         replaces: bool,
         is_uncertain: bool,
+        time_zone: str = UTC,
     ) -> list[Step]:
-        """Return the statements for a row.
+        """Return the statements for a row, which run in `time_zone`.
 
         A row that moves, or for which `replaces` is set, is deleted and inserted again, so that
         rows can exchange unique values in any order. If it `is_uncertain`, an update expects the
         current values in all columns.
         """
-        everything = range(len(self.columns))
-        if current and wanted and not replaces and key_of(current) == key_of(wanted):
+        everything, rows = range(len(self.columns)), (after, current, wanted)
+        if current and wanted and not replaces and self.can_update(current, wanted):
             columns = [n for n in everything if current[n] != wanted[n]]
             statement = self._update(current, wanted, columns, is_uncertain=is_uncertain)
-            return [self._step(Action.UPDATE, statement, columns, after, current, wanted)]
+            return [self._step(Action.UPDATE, statement, columns, rows, time_zone)]
         steps = []
         if current is not None:
             condition = self._having(condition_of(current), current, everything)
             statement = f"DELETE FROM {self._source(current)} WHERE {condition}"
-            steps.append(self._step(Action.DELETE, statement, everything, after, current, wanted))
+            steps.append(self._step(Action.DELETE, statement, everything, rows, time_zone))
         if wanted is not None:
             statement = self._insert(wanted)
-            steps.append(self._step(Action.INSERT, statement, everything, after, current, wanted))
+            steps.append(self._step(Action.INSERT, statement, everything, rows, time_zone))
         return steps
 
     def _step(
@@ -146,10 +194,10 @@ class TableStatements:
         action: Action,
         statement: str,
         columns: Sequence[int],
-        after: Row | None,
-        current: Row | None,
-        wanted: Row | None,
+        rows: tuple[Row | None, Row | None, Row | None],
+        time_zone: str,
     ) -> Step:
+        after, current, wanted = rows
         row = wanted if action is Action.INSERT else current
         assert row is not None
         reverted = "" if wanted is None else self._having("TRUE", wanted, self._checked(columns))
@@ -158,7 +206,28 @@ class TableStatements:
             outcome = "" if action is Action.INSERT else "update"
         described = self.describe(columns, wanted, after, current)
         source, where = self._source(row), condition_of(row)
-        return Step(action, self.name, source, where, statement, reverted, described, outcome)
+        step = Step(action, self.name, source, where, statement, reverted, described, outcome)
+        if time_zone != UTC:
+            step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
+        if wanted is None or action is Action.DELETE:
+            return step
+        return self._verified(step, wanted, columns)
+
+    def _verified(self, step: Step, wanted: Row, columns: Sequence[int]) -> Step:
+        """Add a check of the values that TiDB computes, or may adjust without an error."""
+        doubtful = [
+            n
+            for n, inputs in self._inputs.items()
+            if wanted[n] != UNKNOWN_VALUE
+            and (step.action is Action.INSERT or not {*columns, *self.automatic}.isdisjoint(inputs))
+        ]
+        if any(wanted[n] == INVALID_ENUM and n in columns for n in self._enums):
+            step = replace(step, settings=[*step.settings, LENIENT_MODE])
+            doubtful += self._checked(columns)
+        if not doubtful:
+            return step
+        condition = self._having(step.row, wanted, doubtful)
+        return replace(step, check=f"SELECT 1 FROM {step.source} WHERE {condition}")
 
     def _source(self, row: Row) -> str:
         if not self._partitions:
@@ -169,7 +238,9 @@ class TableStatements:
         names, values = self._names, list(row[: len(self.columns)])
         if not self.is_clustered:
             # With its old row ID, the row cannot be inserted twice.
-            names, values = [*names, _ROW_ID], [*values, str(_row_id(key_of(row)))]
+            row_id = row_id_of(key_of(row))
+            names = [*names, _ROW_ID]
+            values.append(str(self._safe_row_id(row_id) if self._safe_row_id else row_id))
         return f"INSERT INTO {self._source(row)} ({', '.join(names)}) VALUES ({', '.join(values)})"
 
     def _update(
@@ -196,8 +267,8 @@ class TableStatements:
         return " AND ".join([where, *(f"{self._exact[n]} <=> {row[n]}" for n in columns)])
 
 
-def _names_in(expression: str) -> list[str]:
-    return [name.replace("``", "`").lower() for name in _QUOTED_NAME.findall(expression)]
+def _agree(one: Row, other: Row, columns: Iterable[int]) -> bool:
+    return all(one[n] == other[n] for n in columns)
 
 
 def _key_comparison(column: Column) -> str:
@@ -208,7 +279,3 @@ def _key_comparison(column: Column) -> str:
     """
     name = quoted(column.name.text)
     return f"{name} {'=' if exact_value(column) == name else '<=>'}"
-
-
-def _row_id(key: bytes) -> int:
-    return int.from_bytes(key[RECORD_SIZE:], "big") - (1 << 63)

@@ -12,11 +12,18 @@ from msgspec import Struct
 
 from bkctl.history.undo.marks import MARK_SETTINGS
 
+LENIENT_MODE = "sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'"
+_USUAL = (
+    "sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', time_zone = '+00:00'"
+)
+RESET_SETTINGS = f"SET {_USUAL}"
+"""The statement that takes back the `settings` of a step."""
 SESSION_SETTINGS = (
     "SET NAMES utf8mb4",
-    "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', "
-    "time_zone = '+00:00', foreign_key_checks = 0, allow_auto_random_explicit_insert = 1, "
-    "tidb_opt_write_row_id = 1, transaction_isolation = 'REPEATABLE-READ'",
+    f"SET SESSION {_USUAL}, foreign_key_checks = 0, allow_auto_random_explicit_insert = 1, "
+    "tidb_opt_write_row_id = 1, transaction_isolation = 'REPEATABLE-READ', "
+    # A commit then fails if it deletes an index entry that does not exist.
+    "tidb_txn_assertion_level = 'STRICT'",
     *MARK_SETTINGS,
 )
 """The statements that must precede those of an undo. No foreign key cascades after them."""
@@ -72,6 +79,8 @@ class Step(Struct, frozen=True, array_like=True):
     - `values`: the columns that the statement writes, for reporting a conflict.
     - `outcome`: how the plan has counted the row; empty for its second statement.
     - `counted_as`: how the plan has counted a conflict in this row, if it has one.
+    - `settings`: assignments to the session variables that the statement needs otherwise.
+    - `check`: a query that must find a row after the statement, or "".
     """
 
     action: Action
@@ -83,6 +92,13 @@ class Step(Struct, frozen=True, array_like=True):
     values: Sequence[Values]
     outcome: str
     counted_as: str = ""
+    settings: Sequence[str] = ()
+    check: str = ""
+
+    @property
+    def prelude(self) -> str:
+        """The SET statement for `settings`, or ""."""
+        return f"SET {', '.join(self.settings)}" if self.settings else ""
 
 
 class Group(Struct, frozen=True):
@@ -107,6 +123,10 @@ class Plan:
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.left_out: dict[str, str] = {}
         """The reason why a changed table cannot be reverted, by its name."""
+        self.remaining: list[tuple[str, str]] = []
+        """The names of tables with damage that outlasts the undo, each with a description."""
+        self.reloads: dict[str, str] = {}
+        """The statement that makes TiDB use a system table's reverted rows, by the table's name."""
         self.notes: list[str] = []
         self.found_txns: set[int] = set()
         """Those of the requested transactions that have changed a selected table."""
@@ -150,6 +170,7 @@ class Plan:
     def withdraw(self) -> None:
         """Remove all statements, and count their rows as not reverted."""
         self.database.executescript("DELETE FROM groups; DELETE FROM later_writes")
+        self.reloads.clear()
         for counts in self.counts.values():
             for outcome in ("delete", "update", "insert", "overwritten"):
                 counts[outcome] = 0

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 
 from msgspec import Struct
 
 from bkctl.history.changes import changed_rows
 from bkctl.history.model import HasGaps, History, Version
 from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.history.undo.aftereffects import describe_successor
 from bkctl.history.undo.constraints import Reference
+from bkctl.history.undo.live_table import LiveTables
 from bkctl.tidb.schema.table_info import read_foreign_keys
 
 
@@ -27,11 +29,15 @@ class UndoRequest(Struct, frozen=True):
 
 
 class Survey(Struct):
-    """What was selected in a table: by which of the requested `txns`, and the `obstacle` if any."""
+    """What was selected in a table: by which of the requested `txns`, and the `obstacle` if any.
+
+    `successor` describes another table that has taken the name under which this one was changed.
+    """
 
     is_changed: bool = False
     txns: set[int] = set()
     obstacle: str = ""
+    successor: str = ""
 
 
 def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
@@ -62,9 +68,13 @@ def survey(
     history: History,
     parts: Sequence[PhysicalTable],
     request: UndoRequest,
-    check_live: Callable[[PhysicalTable], str],
+    live: LiveTables | None,
+    names: Set[str],
 ) -> Survey:
-    """Survey a table. Rows move between partitions, so an obstacle in one applies to all."""
+    """Survey a table. Rows move between partitions, so an obstacle in one applies to all.
+
+    `names` are the names of the tables that exist at the end, in lowercase.
+    """
     found = Survey()
     for part in parts:
         if isinstance(history, HasGaps):
@@ -83,8 +93,11 @@ def survey(
                 value = version.value
         found.is_changed |= bool(definitions)
         found.obstacle = found.obstacle or _find_obstacle(
-            history, part, request, definitions, check_live, is_copy=is_copy
+            history, part, request, definitions, live, is_copy=is_copy
         )
+        if definitions and not found.successor:
+            since = 0 if history.is_net else min(each.since for each in definitions)
+            found.successor = describe_successor(part, since, names)
     return found
 
 
@@ -93,7 +106,7 @@ def _find_obstacle(
     table: PhysicalTable,
     request: UndoRequest,
     definitions: set[Definition],
-    check_live: Callable[[PhysicalTable], str],
+    live: LiveTables | None,
     *,
     is_copy: bool,
 ) -> str:
@@ -106,7 +119,9 @@ def _find_obstacle(
         return ""
     if is_copy and not history.is_net:
         return "DDL copied its rows to a new partition or table in this time range"
-    if reason := gone if table.until else check_live(table):
-        return reason
+    if table.until:
+        return gone
+    if live and (difference := live.describe_difference(table)):
+        return difference
     oldest = first if history.is_net else min(definitions, key=lambda each: each.since)
     return table.describe_conversion(oldest)

@@ -12,6 +12,7 @@ from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.decide import Author, Row, Write
+from bkctl.history.undo.row_ids import rows_by_original_id
 from bkctl.history.undo.statements import TableStatements
 
 SCHEMA = """
@@ -85,7 +86,8 @@ class TableWrites:
         since: int,
         author_of: Callable[[Version], Author],
     ) -> Iterator[tuple[object, ...]]:
-        for row in changed_rows(history, part):
+        read = rows_by_original_id if self.sql.has_substitutes else changed_rows
+        for row in read(history, part):
             value, doubt, author, is_written = row.before, row.doubt, Author.OTHER, False
             original: list[bytes | None] = []
             is_overwritten = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from itertools import chain
 
 import msgspec
 
@@ -52,6 +53,8 @@ def print_script(plan: Plan, title: str, *, is_atomic: bool) -> None:
         comment(line)
     for table, reason in plan.left_out.items():
         comment(f"{table} is left out: {reason}")
+    for table, damage in plan.remaining:
+        comment(f"damage remains in {table}: {damage}")
     for line in _row_lines(plan):
         comment(line)
     for statement in script(plan, is_atomic=is_atomic):
@@ -73,18 +76,22 @@ def print_undo_json(plan: Plan) -> None:
         (each.table, each.row, each.reason, each.is_overwritten, msgspec.to_builtins(each.values))
         for each in plan.conflicts()
     )
-    statements = ((each.table, each.statement) for each in plan.steps())
+    statements = chain(
+        ((each.table, each.statement, each.prelude) for each in plan.steps()),
+        ((table, reload, "") for table, reload in plan.reloads.items()),
+    )
     later_writes = ((each.table, each.row, each.columns) for each in plan.later_writes())
     print_json_lists(
         [
             ("tables", OutputRows(("table", *_OUTCOMES), tables)),
             ("left_out", OutputRows(("table", "reason"), plan.left_out.items())),
+            ("remaining_damage", OutputRows(("table", "reason"), plan.remaining)),
             (
                 "conflicts",
                 OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
             ),
             ("later_writes", OutputRows(("table", "row", "columns"), later_writes)),
-            ("statements", OutputRows(("table", "sql"), statements)),
+            ("statements", OutputRows(("table", "sql", "settings"), statements)),
         ]
     )
 

@@ -93,7 +93,7 @@ class SimulatedDatabase:
                 Plan(scratch),
                 UndoRequest(frozenset([txn] if txn else []), end_ts, overwrite),
             )
-            plan_undo(self._history(start_ts, None), None, request, plan, lambda table: "")
+            plan_undo(self._history(start_ts, None), None, request, plan)
             race()
             Applier(sql, plan, lambda rows: None).run()
             conflicts = msgspec.to_builtins(list(plan.conflicts()))

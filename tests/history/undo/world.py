@@ -118,7 +118,7 @@ class World:
         plan = Plan(sqlite3.connect(":memory:"))
         history = MemoryHistory(infos, self._versions, min(txns), now)
         wanted = only and TableFilter.parse([f"d.{only}"])
-        plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite), plan, lambda _: "")
+        plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite), plan)
         if race:
             self.commit(race)
         self._db.execute("PRAGMA foreign_keys = OFF")
@@ -175,6 +175,9 @@ class _Transaction:
             return self._world._db.execute(statement.replace("<=>", "IS")).rowcount
         except sqlite3.IntegrityError as e:
             raise StatementRejectedError(str(e), 1062) from None
+
+    def rows(self, statement: str):
+        return self._world.rows(statement)
 
     def commit(self) -> None:
         self._world._db.execute("COMMIT")

@@ -1,0 +1,115 @@
+"""Keeps an undo from exhausting a table's ID counter.
+
+A statement that writes an explicit AUTO_INCREMENT value, AUTO_RANDOM value or row ID raises the
+counter to it. That has no effect unless ALTER TABLE has since lowered the counter, or has lowered
+SHARD_ROW_ID_BITS, so that the shard bits of an old row ID count as a part of its number.
+"""
+
+from __future__ import annotations
+
+from bkctl.history.schemas import PhysicalTable
+from bkctl.history.undo.expressions import Literals
+from bkctl.history.undo.literals import NULL
+from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.row_ids import substitute
+from bkctl.tidb.schema.table_info import UNSIGNED
+from bkctl.tidb.values import decode_column as kinds
+
+_ROW_ID_BITS = 63
+_BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
+# A counter counts as exhausted in this last fraction of its range.
+_RESERVE = 16
+
+
+class Counters:
+    """The ID counters of a table. Without `live`, only its newest known definition is used."""
+
+    def __init__(self, table: PhysicalTable, live: LiveTables | None) -> None:
+        self._info, self._live = table.definitions[-1].info, live
+        self._model = model = table.definitions[-1].model
+        self._is_random = model.auto_random_bits > 0
+        column = model.primary_columns[0] if self._is_random else model.auto_increment_column
+        self._column, self._limit = "", 0
+        if column is not None and column.type.kind in _BITS:
+            bits = _BITS[column.type.kind] - (not column.has(UNSIGNED))
+            if self._is_random:
+                bits -= model.auto_random_bits + 64 - (model.auto_random_range_bits or 64)
+            self._column, self._limit = column.name.folded, (1 << bits) - 1
+        self._option = "AUTO_RANDOM_BASE" if self._is_random else "AUTO_INCREMENT"
+        self._bases = [
+            each.model.auto_rand_id if self._is_random else each.model.auto_inc_id
+            for each in (table.definitions[0], table.definitions[-1])
+        ]
+
+    @property
+    def has_column(self) -> bool:
+        """Whether the table has an AUTO_INCREMENT or AUTO_RANDOM column."""
+        return bool(self._column)
+
+    @property
+    def has_lowered_shard_bits(self) -> bool:
+        """Whether the table has row IDs, and fewer shard bits than it once had."""
+        return not self._model.is_clustered and self._shard_bits < self._model.max_shard_row_id_bits
+
+    def safe_row_id(self, row_id: int) -> int:
+        """Return a row ID, or its substitute if inserting it would exhaust the counter."""
+        most = self._model.max_shard_row_id_bits
+        if row_id < 0 or not row_id >> (_ROW_ID_BITS - most):
+            return row_id
+        is_harmful = self._number(row_id) >> (_ROW_ID_BITS - most)
+        return substitute(row_id) if is_harmful else row_id
+
+    def describe_harm(self, values: Literals, row_id: int | None) -> str:
+        """Return why writing these columns and this row ID would exhaust a counter, or ""."""
+        numbers = [self._id(values)]
+        # Row IDs and AUTO_INCREMENT share one counter, unless AUTO_ID_CACHE is 1.
+        if row_id is not None and self._model.auto_id_cache != 1:
+            numbers.append(self._number(max(self.safe_row_id(row_id), 0)))
+        highest = max(numbers)
+        if not self._column or highest <= self._limit - self._limit // _RESERVE:
+            return ""
+        if self._live is not None:
+            if highest < self._next_id(self._live):
+                return ""
+            return f"its ID would exhaust {self._option}, which has been lowered"
+        # Only ALTER TABLE lowers a counter, and it records the value in the definition.
+        if not 0 < self._bases[-1] <= highest:
+            return ""
+        return f"its ID would exhaust {self._option} if that has been lowered; add --tidb to check"
+
+    def describe_exhaustion(self, after: Literals, wanted: Literals) -> str:
+        """Return that the counter stays exhausted after a row is reverted to `wanted`, or ""."""
+        if not self._id(wanted) < self._id(after) == self._limit:
+            return ""
+        if self._live is None:
+            is_lowered = self._bases[0] != self._bases[-1]
+        else:
+            is_lowered = 0 < self._next_id(self._live) <= self._limit
+        if is_lowered:
+            return ""
+        return (
+            "the change has exhausted its ID counter, so an INSERT that needs a new ID fails; "
+            f"lower the counter with ALTER TABLE … FORCE {self._option} = N"
+        )
+
+    def _id(self, values: Literals) -> int:
+        """Return the value to which a row raises the counter of its column."""
+        literal = values.get(self._column, NULL)
+        return 0 if literal == NULL else max(int(literal), 0) & self._limit
+
+    def _number(self, row_id: int) -> int:
+        """Return the value to which a row ID raises the counter."""
+        return row_id & ((1 << (_ROW_ID_BITS - self._shard_bits)) - 1)
+
+    @property
+    def _shard_bits(self) -> int:
+        if self._live is None or not self._model.max_shard_row_id_bits:
+            return self._model.shard_row_id_bits
+        return self._live.shard_bits(self._info)
+
+    def _next_id(self, live: LiveTables) -> int:
+        if self._is_random:
+            return live.next_id(self._info, ["AUTO_RANDOM"])
+        # TiDB lists both counters, also if they are one.
+        shared = [] if self._model.auto_id_cache == 1 else ["_TIDB_ROWID"]
+        return live.next_id(self._info, [*shared, "AUTO_INCREMENT"])

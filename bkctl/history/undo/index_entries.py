@@ -1,0 +1,108 @@
+"""Looks up the index entry that a row had at some time. Only there is a virtual column stored.
+
+    key     index prefix | one datum per column | [partition ID] [handle, unless it is unique]
+    value   up to 9 bytes: [integer handle]
+            longer: tail size (1) | [7D version] | [7F size (2) handle] | [7E partition ID (8)]
+                    | [strings] | tail: [integer handle]
+
+Source: TiDB's tablecodec package.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+
+from bkctl.history.model import History, KeyHistory
+from bkctl.tidb.row.datums import read_datum
+from bkctl.tidb.schema.table_info import Index, Table
+from bkctl.tidb.tablecodec import INDEX_SIZE, RECORD_SIZE, TablePart, table_of
+
+NOW = (1 << 63) - 2
+"""A timestamp after all versions of a history."""
+
+_VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
+_PLAIN_VALUE, _ID_SIZE = 9, 8
+
+
+class IndexEntries:
+    """The entries that were written or deleted in a history. Each index is read on first use."""
+
+    def __init__(self, history: History, database: sqlite3.Connection) -> None:
+        self._history, self._database = history, database
+        self.is_net = history.is_net
+        self._loaded: set[TablePart] = set()
+        database.execute(
+            "CREATE TABLE index_entries (prefix, handle, since, until, partition_id, key,"
+            " PRIMARY KEY (prefix, handle, since, key)) WITHOUT ROWID"
+        )
+
+    def find(
+        self, table: Table, index: Index, row_key: bytes, ts: int
+    ) -> list[bytes | None] | None:
+        """Return the values in a row's entry at a timestamp, or None if the history lacks it."""
+        physical_id = table_of(row_key)
+        assert physical_id is not None
+        part = TablePart(table.id if index.is_global else physical_id, index.id)
+        if part not in self._loaded:
+            self._loaded.add(part)
+            self._database.executemany(
+                "INSERT INTO index_entries VALUES (?, ?, ?, ?, ?, ?)",
+                self._read(table, index, part),
+            )
+        found = self._database.execute(
+            "SELECT key FROM index_entries WHERE prefix = ? AND handle = ? AND since <= ?"
+            " AND until > ? AND partition_id IN (0, ?) LIMIT 2",
+            (part.prefix, row_key[RECORD_SIZE:], ts, ts, physical_id),
+        ).fetchall()
+        return _split_key(index, found[0][0])[0] if len(found) == 1 else None
+
+    def _read(self, table: Table, index: Index, part: TablePart) -> Iterator[tuple[object, ...]]:
+        for entry in self._history.changed(part.prefix, part.end):
+            _, rest = _split_key(index, entry.key)
+            for since, until, value in _lifetimes(entry):
+                handle, partition_id = _split_value(value)
+                if rest:
+                    handle = rest if table.is_common_handle else rest[-_ID_SIZE:]
+                yield part.prefix, handle, since, until, partition_id, entry.key
+
+
+def _lifetimes(entry: KeyHistory) -> Iterator[tuple[int, int, bytes]]:
+    """Yield each value of a key with the times at which it was written and replaced."""
+    since, value = 0, entry.before
+    for version in entry.versions:
+        if version.is_lock:
+            continue
+        # A log lacks the entries that ADD INDEX has ingested, but not their deletion.
+        if value is not None or (not since and version.value is None):
+            yield since, version.commit_ts, value or b""
+        since, value = version.commit_ts, version.value
+    if value is not None:
+        yield since, NOW + 1, value
+
+
+def _split_key(index: Index, key: bytes) -> tuple[list[bytes | None], bytes]:
+    values, at = [], INDEX_SIZE
+    for _ in index.columns:
+        value, at = read_datum(key, at)
+        values.append(value)
+    return values, key[at:]
+
+
+def _split_value(value: bytes) -> tuple[bytes, int]:
+    """Return the handle as it is in a row key, or b"", and the partition ID, or 0."""
+    if len(value) <= _PLAIN_VALUE:
+        return _flip_sign(value[:_ID_SIZE]) if len(value) >= _ID_SIZE else b"", 0
+    end = len(value) - value[0]
+    handle = _flip_sign(value[end : end + _ID_SIZE]) if value[0] >= _ID_SIZE else b""
+    fields = value[3 if value[0] <= 1 and value[1] == _VERSION else 1 : end]
+    if fields and fields[0] == _HANDLE:
+        end = 3 + int.from_bytes(fields[1:3], "big")
+        handle, fields = fields[3:end], fields[end:]
+    if fields and fields[0] == _PARTITION:
+        return handle, int.from_bytes(_flip_sign(fields[1 : 1 + _ID_SIZE]), "big")
+    return handle, 0
+
+
+def _flip_sign(number: bytes) -> bytes:
+    return bytes([number[0] ^ 0x80]) + number[1:]

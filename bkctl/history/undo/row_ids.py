@@ -1,0 +1,70 @@
+"""Gives a row another row ID if its own cannot be inserted, and recognizes the row under that ID.
+
+The substitute is the old ID with the sign bit set. TiDB never allocates a negative row ID and
+raises no counter for it, and a repeated undo arrives at the same one.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from itertools import groupby
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from bkctl.history.model import History, KeyHistory, Version
+from bkctl.history.schemas import PhysicalTable
+from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
+
+_SIGN_BIT = 1 << 63
+_FIRST_POSITIVE = b"\x80"
+
+
+def row_id_of(key: bytes) -> int:
+    """Return the row ID in the key of a table without a clustered primary key."""
+    return int.from_bytes(key[RECORD_SIZE:], "big") - _SIGN_BIT
+
+
+def substitute(row_id: int) -> int:
+    """Return the substitute for a row ID."""
+    return row_id - _SIGN_BIT
+
+
+def has_substitutes(history: History, table: PhysicalTable) -> bool:
+    """Return whether a history has written a row under a substitute ID."""
+    model = table.definitions[-1].model
+    if model.is_clustered or not model.max_shard_row_id_bits:
+        return False
+    return next(_substituted(history, table), None) is not None
+
+
+def rows_by_original_id(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
+    """Yield the history of each changed row, including the versions under its substitute ID."""
+    rows, others = TablePart(table.id), _substituted(history, table)
+    other = next(others, None)
+    for own in history.changed(rows.prefix + _FIRST_POSITIVE, rows.end):
+        while other is not None and other.key < own.key:
+            yield other
+            other = next(others, None)
+        if other is not None and other.key == own.key:
+            yield replace(own, before=own.before or other.before, versions=_merged(own, other))
+            other = next(others, None)
+        else:
+            yield own
+    if other is not None:
+        yield other
+        yield from others
+
+
+def _substituted(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
+    prefix = TablePart(table.id).prefix
+    for row in history.changed(prefix, prefix + _FIRST_POSITIVE):
+        yield replace(row, key=prefix + (row_id_of(row.key) + 2 * _SIGN_BIT).to_bytes(8, "big"))
+
+
+def _merged(one: KeyHistory, other: KeyHistory) -> Iterator[Version]:
+    """Yield the versions of both keys; a commit that has written both has moved the row."""
+    commit_ts = attrgetter("commit_ts")
+    for _, same in groupby(heapq.merge(one.versions, other.versions, key=commit_ts), commit_ts):
+        yield min(same, key=lambda each: (each.is_lock, each.value is None))

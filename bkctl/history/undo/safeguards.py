@@ -1,0 +1,143 @@
+"""Checks that SQL can write the rows that an undo wants, exactly and without side effects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.history.schemas import PhysicalTable
+from bkctl.history.undo.aftereffects import Expiry
+from bkctl.history.undo.constraints import Constraints, Role
+from bkctl.history.undo.counters import Counters
+from bkctl.history.undo.decide import Decision, Row
+from bkctl.history.undo.dependencies import Outcome
+from bkctl.history.undo.index_entries import NOW, IndexEntries
+from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.row_ids import row_id_of
+from bkctl.history.undo.statements import TableStatements, condition_of, key_of
+from bkctl.history.undo.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
+
+NEEDS_TIDB = "its generated values depend on the time zone, which only TiDB can tell; add --tidb"
+NO_TIME_ZONE = (
+    "no time zone is known in which TiDB computes the generated columns, index entries and "
+    "partition that the row had"
+)
+
+_BATCH_ROWS, _LARGE_ROW = 200, 1 << 16
+
+
+class Candidate(Struct, frozen=True):
+    """A row whose first selected write was committed at `since`, and the decision for it."""
+
+    id: int
+    since: int
+    outcome: Outcome
+    is_exchanged: bool
+
+
+class Safeguards:
+    """Checks the rows of one table. `remaining` collects the damage that outlasts the undo."""
+
+    def __init__(
+        self,
+        table: PhysicalTable,
+        sql: TableStatements,
+        constraints: Constraints,
+        entries: IndexEntries,
+        live: LiveTables | None,
+    ) -> None:
+        self._sql, self._counters, self._expiry = sql, Counters(table, live), Expiry(table, live)
+        self._constraints, self._is_net = constraints, entries.is_net
+        self._evidence = ZoneEvidence(table, sql.expressions, entries)
+        self._finder = None if live is None else ZoneFinder(live)
+        self._has_risks = bool(
+            sql.expressions.has_zoned_values or sql.model.ttl or self._counters.has_column
+        )
+        self.remaining: set[str] = set()
+
+    def is_batch_full(self, rows: Sequence[Candidate]) -> bool:
+        """Return whether to check these rows now. Only the queries for time zones need batches."""
+        if not self._sql.expressions.has_zoned_values or len(rows) == _BATCH_ROWS:
+            return True
+        outcome = rows[-1].outcome
+        images = (outcome.before, outcome.after, outcome.current)
+        return sum(len(value) for row in images for value in row or ()) > _LARGE_ROW
+
+    def check(self, rows: Sequence[Candidate]) -> Iterator[Candidate]:
+        """Yield each row with its time zone, or with the reason to leave it alone."""
+        if not self._has_risks:
+            yield from rows
+            return
+        conditions = [self._zone_condition(each) for each in rows]
+        asked = list(filter(None, conditions))
+        zones = self._finder.find(asked) if self._finder else {}
+        for row, condition in zip(rows, conditions, strict=True):
+            outcome, zone = row.outcome, zones.get(condition)
+            reason = self._describe_harm(row)
+            if condition and not zone:
+                reason = reason or (NO_TIME_ZONE if self._finder else NEEDS_TIDB)
+            if reason:
+                yield replace(row, outcome=self._left_alone(outcome, reason))
+            else:
+                self._look_ahead(outcome)
+                yield replace(row, outcome=replace(outcome, time_zone=zone)) if zone else row
+
+    def _assigned(self, row: Candidate) -> set[str] | None:
+        """Return the columns that an UPDATE sets, or None if the row may be deleted or inserted."""
+        current, wanted = row.outcome.current, row.outcome.decision.wanted
+        if not current or not wanted or not self._sql.can_update(current, wanted):
+            return None
+        # If another row takes a unique value that this one gives up, this one is replaced.
+        held, kept = self._constraints.tokens([current, wanted], is_moved=False)
+        if any(role in (Role.UNIQUE, Role.RELATED) for role, _ in held - kept):
+            return None
+        places = self._sql.places.items()
+        return {name for name, n in places if current[n] != wanted[n] or n in self._sql.automatic}
+
+    def _zone_condition(self, row: Candidate) -> str:
+        outcome, wanted = row.outcome, row.outcome.decision.wanted
+        if wanted == outcome.current or not self._sql.expressions.has_zoned_values:
+            return ""
+        reversal = Reversal(
+            self._image(outcome.before, 0 if self._is_net else row.since - 1),
+            self._image(outcome.current, NOW),
+            None if wanted is None else self._sql.by_name(wanted),
+            self._assigned(row),
+        )
+        return self._evidence.condition(reversal)
+
+    def _image(self, row: Row | None, ts: int) -> Image | None:
+        if row is None:
+            return None
+        return Image(key_of(row), condition_of(row), self._sql.by_name(row), ts)
+
+    def _describe_harm(self, row: Candidate) -> str:
+        wanted = row.outcome.decision.wanted
+        if wanted is None or wanted == row.outcome.current or not self._counters.has_column:
+            return ""
+        values = self._sql.by_name(wanted)
+        if (assigned := self._assigned(row)) is not None:
+            return self._counters.describe_harm({name: values[name] for name in assigned}, None)
+        row_id = None if self._sql.is_clustered else row_id_of(key_of(wanted))
+        return self._counters.describe_harm(values, row_id)
+
+    def _left_alone(self, outcome: Outcome, reason: str) -> Outcome:
+        current, wanted = outcome.current, outcome.decision.wanted
+        everything = range(len(self._sql.columns))
+        columns = {n for n in everything if not (current and wanted) or current[n] != wanted[n]}
+        decision = Decision(current, reason, sorted(columns.union(outcome.decision.conflicting)))
+        return replace(outcome, decision=decision, is_overwritten=False)
+
+    def _look_ahead(self, outcome: Outcome) -> None:
+        """Record what stays wrong, also if an earlier undo has already reverted the row."""
+        if outcome.decision.reason and outcome.decision.wanted == outcome.current:
+            return
+        rows = outcome.after, outcome.decision.wanted
+        after, wanted = (None if each is None else self._sql.by_name(each) for each in rows)
+        if wanted is not None:
+            self.remaining.add(self._expiry.describe(after, wanted))
+        if after is not None:
+            self.remaining.add(self._counters.describe_exhaustion(after, wanted or {}))
+        self.remaining.discard("")

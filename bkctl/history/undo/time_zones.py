@@ -1,0 +1,203 @@
+"""Finds for each row a time zone in which TiDB computes what the row had before the change.
+
+The evidence is in the row's stored generated columns, its index entries and its partition. Each
+piece becomes a SQL condition, which TiDB evaluates in one zone after another. This writes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence, Set
+
+import numpy as np
+from msgspec import Struct
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.history.schemas import PhysicalTable
+from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
+from bkctl.history.undo.index_entries import NOW, IndexEntries
+from bkctl.history.undo.literals import NULL, UTC, for_any_zone, for_utc, literals
+from bkctl.history.undo.live_table import LiveTables
+from bkctl.tidb.row.cells import SLACK
+from bkctl.tidb.schema.ddl import quoted, string_literal
+from bkctl.tidb.schema.table_info import Column, Index
+from bkctl.tidb.tablecodec import table_of
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import ColumnCells
+from bkctl.tikv.sql import SqlTransaction, StatementRejectedError
+
+_UNKNOWN = "FALSE"
+_MINUTES = sorted(range(-12 * 60, 14 * 60 + 1, 15), key=lambda n: (n % 30, n % 60, abs(n)))
+_OFFSETS = [f"{'-' if n < 0 else '+'}{abs(n) // 60:02}:{abs(n) % 60:02}" for n in _MINUTES]
+_QUERY_CONDITIONS, _QUERY_BYTES = 200, 1 << 20
+
+
+class Image(Struct, frozen=True):
+    """A row's key, the SQL condition that selects it, and its values, at the timestamp `ts`."""
+
+    key: bytes
+    where: str
+    values: Literals
+    ts: int = NOW
+
+
+class Reversal(Struct, frozen=True):
+    """A row before the change, now, and after the undo; None is no row.
+
+    `assigned` are the columns that an UPDATE sets, or None if the row is deleted or inserted.
+    """
+
+    before: Image | None
+    current: Image | None
+    wanted: Literals | None
+    assigned: Set[str] | None
+
+
+class ZoneEvidence:
+    """Describes what must hold in the time zone in which a row of a table is reverted."""
+
+    def __init__(
+        self, table: PhysicalTable, expressions: Expressions, entries: IndexEntries
+    ) -> None:
+        self._table, self._expressions, self._entries = table, expressions, entries
+        self._info, self._model = table.definitions[-1].info, table.definitions[-1].model
+
+    def condition(self, row: Reversal) -> str:
+        """Return the condition, or "" if the row's statements do the same in every time zone."""
+        if self._expressions.has_zoned_filter:
+            return _UNKNOWN  # nothing shows that a row was left out of a partial index
+        parts = [*self._of_columns(row), *self._of_indexes(row), *self._of_partitions(row)]
+        return " AND ".join(dict.fromkeys([*parts, *self._unambiguous(row)])) if parts else ""
+
+    def _is_assigned(self, row: Reversal, name: str) -> bool:
+        """Return whether the statements write a column, or one that it is computed from."""
+        return row.assigned is None or not row.assigned.isdisjoint(self._expressions.inputs(name))
+
+    def _of_columns(self, row: Reversal) -> Iterator[str]:
+        if row.wanted is None:
+            return
+        for name in self._expressions.zoned_columns:
+            witness = row.wanted
+            if witness[name] == UNKNOWN_VALUE and row.before is not None:
+                witness = row.before.values
+            if self._is_assigned(row, name) and self._expressions.depends_on_zone(name, witness):
+                yield self._expressions.yields_stored_value(name, witness)
+
+    def _of_indexes(self, row: Reversal) -> Iterator[str]:
+        for index in self._expressions.zoned_indexes:
+            names = [each.name.folded for each in index.columns]
+            if not any(self._is_assigned(row, name) for name in names):
+                continue
+            if row.current is not None:
+                yield from self._of_entry(index, row.current, row.current)
+            if row.wanted is not None and row.before is not None:
+                existing = self._table.at(row.before.ts).model.indexes
+                if any(each.id == index.id for each in existing):
+                    yield from self._of_entry(index, row.before, row.current)
+
+    def _of_entry(self, index: Index, image: Image, current: Image | None) -> Iterator[str]:
+        """Yield the conditions under which TiDB computes the index entry that a row had."""
+        expressions = self._expressions
+        zoned = {
+            place: each
+            for place, each in enumerate(index.columns)
+            if expressions.columns[each.name.folded].is_virtual
+            and expressions.depends_on_zone(each.name.folded, image.values)
+        }
+        if not zoned:
+            return
+        if found := self._entries.find(self._model, index, image.key, image.ts):
+            for place, each in zoned.items():
+                name = each.name.folded
+                indexed = _index_literal(expressions.columns[name], found[place])
+                yield expressions.yields_index_value(name, each.length, image.values, indexed)
+        elif current is None or not self._can_be_queried(index):
+            yield _UNKNOWN
+        else:
+            # The entry has not changed. A query that needs only the index does not recompute it.
+            equal = " AND ".join(
+                f"{quoted(each.name.text)} <=> {expressions.value(each.name.folded, image.values)}"
+                for each in index.columns
+            )
+            table = quoted(self._info.database.name, self._info.name)
+            yield (
+                f"EXISTS (SELECT 1 FROM {table} FORCE INDEX ({quoted(index.name.text)}) "
+                f"WHERE {equal} AND {current.where})"
+            )
+
+    def _can_be_queried(self, index: Index) -> bool:
+        columns = self._expressions.columns
+        is_partial = any(
+            each.length >= 0 or columns[each.name.folded].hidden for each in index.columns
+        )
+        return index in self._model.indexes and not index.is_invisible and not is_partial
+
+    def _of_partitions(self, row: Reversal) -> Iterator[str]:
+        for image in (row.current, None if row.wanted is None else row.before):
+            if image is not None and self._expressions.partition_depends_on_zone(image.values):
+                yield self._expressions.yields_partition(table_of(image.key) or 0, image.values)
+
+    def _unambiguous(self, row: Reversal) -> Iterator[str]:
+        """Yield that no TIMESTAMP is in the other one of two hours that have the same local time.
+
+        TiDB converts all of a row's timestamps to local time and back when it writes the row.
+        """
+        for values in (row.wanted, row.current and row.current.values):
+            for value in (values or {}).values():
+                if (literal := for_utc(value)) != value:
+                    back = f"CONVERT_TZ({value}, @@time_zone, '{UTC}')"
+                    yield f"{back} = CAST({literal} AS DATETIME(6))"
+
+
+def _index_literal(column: Column, value: bytes | None) -> str:
+    if value is None:
+        return NULL
+    if column.type.kind in kinds.TEXTS:
+        return f"x'{value.hex()}'"
+    stored = ByteStrings.of([value, bytes(SLACK)]).slice(0, 1)
+    return for_any_zone(column, literals(column, ColumnCells(stored, np.zeros(1, np.bool_)))[0])
+
+
+class ZoneFinder:
+    """Asks TiDB in which time zones conditions hold. The session is in UTC before and after."""
+
+    def __init__(self, live: LiveTables) -> None:
+        self._live = live
+
+    def find(self, conditions: Sequence[str]) -> dict[str, str | None]:
+        """Return the first zone in which each condition holds. Others are None or left out."""
+        found: dict[str, str | None] = {_UNKNOWN: None}
+        pending = [each for each in dict.fromkeys(conditions) if each not in found]
+        # Most rows were written in the server's own zone.
+        for zone in dict.fromkeys([self._live.time_zone, *_OFFSETS]) if pending else ():
+            # In a transaction, the client does not replace the session and its time zone.
+            with self._live.sql.transaction() as session:
+                session.run(f"SET time_zone = {string_literal(zone)}")
+                for batch in _batches(pending):
+                    found.update(_evaluate(session, batch, zone))
+                session.run(f"SET time_zone = '{UTC}'")
+            if not (pending := [each for each in pending if each not in found]):
+                break
+        return found
+
+
+def _batches(conditions: Sequence[str]) -> Iterator[Sequence[str]]:
+    start = size = 0
+    for end, each in enumerate(conditions, 1):
+        size += len(each)
+        if end - start == _QUERY_CONDITIONS or size >= _QUERY_BYTES or end == len(conditions):
+            yield conditions[start:end]
+            start, size = end, 0
+
+
+def _evaluate(
+    session: SqlTransaction, conditions: Sequence[str], zone: str
+) -> dict[str, str | None]:
+    """Return the zone for the conditions that hold, and None for those that TiDB rejects."""
+    try:
+        [results] = session.rows("SELECT " + ", ".join(f"({each}) AS c" for each in conditions))
+    except StatementRejectedError:
+        if not (half := len(conditions) // 2):
+            return {conditions[0]: None}
+        first, second = conditions[:half], conditions[half:]
+        return _evaluate(session, first, zone) | _evaluate(session, second, zone)
+    return {each: zone for each, holds in zip(conditions, results, strict=True) if holds}
