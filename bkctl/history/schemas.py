@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Set
 from functools import cached_property
 from itertools import groupby
 
@@ -92,15 +93,19 @@ class _State(Struct):
 
 
 def physical_tables(
-    history: History, wanted: TableFilter | None = None, *, with_foreign_keys: bool = False
+    history: History,
+    wanted: TableFilter | None = None,
+    *,
+    with_foreign_keys: bool = False,
+    also: Set[str] = frozenset(),
 ) -> list[PhysicalTable]:
     """Return the tables and partitions that existed at some time in a history, in key order.
 
     Tables that never had a name that is `wanted` may be omitted, unless `with_foreign_keys` is set
-    and they have one.
+    and they have one, or their name in lowercase is in `also`.
     """
     changes = _read_meta_changes(history)
-    needed = ALL_TABLES if wanted is None else _needed(wanted, changes, with_foreign_keys)
+    needed = ALL_TABLES if wanted is None else _needed(wanted, changes, with_foreign_keys, also)
     databases, tables = history.schemas(needed)
     listed_tables = list(tables)
     events = changes.events({each.id: each for each in databases})
@@ -132,7 +137,9 @@ def physical_tables(
     return [found[id] for id in sorted(found)]
 
 
-def _needed(wanted: TableFilter, changes: _MetaChanges, with_foreign_keys: bool) -> Needed:
+def _needed(
+    wanted: TableFilter, changes: _MetaChanges, with_foreign_keys: bool, also: Set[str]
+) -> Needed:
     # A table that is renamed, or exchanges a partition, can get a wanted name later.
     altered = {(database_id, table_id) for _, database_id, table_id, _ in changes.tables}
     database_ids = {database_id for database_id, _ in altered}
@@ -146,6 +153,7 @@ def _needed(wanted: TableFilter, changes: _MetaChanges, with_foreign_keys: bool)
         return (
             wanted.takes(database.name, table.name)
             or (database.id, table.id) in altered
+            or f"{database.name}.{table.name}".lower() in also
             or (with_foreign_keys and b'"ref_table"' in stored)
         )
 

@@ -76,6 +76,40 @@ def test_undos_in_reverse_order_recognize_each_other(cluster, sql):
     assert rows(sql) == original
 
 
+@pytest.mark.parametrize("is_file", [False, True])
+def test_foreign_keys_are_kept(cluster, sql, is_file):
+    if cluster.release.version < (6, 6):
+        pytest.skip("this version does not enforce foreign keys")
+    sql.run("CREATE TABLE c (p INT, FOREIGN KEY (p) REFERENCES t (id) ON DELETE CASCADE)")
+    sql.run("INSERT INTO c VALUES (1), (2)")
+    apply = ("--tidb", cluster.tidb, "--apply")
+    cascade = commit(sql, "DELETE FROM t WHERE id = 1")
+    assert bkctl("undo", "--pd", cluster.pd, "--filter", "script.c", "--txn", cascade).code == 8
+    for txn in (cascade, commit(sql, "INSERT INTO t VALUES (5, 5, 50)")):
+        if is_file:
+            assert run_file(cluster, undo(cluster, txn).stdout).returncode == 0
+        else:
+            assert undo(cluster, txn, *apply).code == 0
+    assert (len(rows(sql)), sql.number("SELECT COUNT(*) FROM c")) == (3, 2)
+    accidents = "INSERT INTO t VALUES (4, 4, 40)", "DELETE FROM c WHERE p = 2"
+    files = [undo(cluster, commit(sql, each)).stdout for each in accidents]
+    sql.run("INSERT INTO c VALUES (4)")
+    sql.run("DELETE FROM t WHERE id = 2")
+    assert [run_file(cluster, each).returncode for each in files] == [1, 1]
+    assert sql.run("SELECT p FROM c JOIN t ON p = id ORDER BY p") == [(b"1",), (b"4",)]
+    assert sql.number("SELECT COUNT(*) FROM c") == 2
+
+
+def test_time_range_with_an_exchanged_partition_is_not_reverted(cluster, sql):
+    sql.run("CREATE TABLE parts (n INT) PARTITION BY HASH (n) PARTITIONS 2")
+    sql.run("CREATE TABLE other (n INT)")
+    start = sql.tso()
+    sql.run("ALTER TABLE parts EXCHANGE PARTITION p0 WITH TABLE other")
+    window = "--start-ts", start, "--end-ts", sql.tso()
+    done = bkctl("undo", "--pd", cluster.pd, "--filter", "script.*", *window)
+    assert (done.code, "exchanged" in done.stderr) == (8, True)
+
+
 def test_user_without_access_to_system_tables_can_run_the_file(cluster, sql):
     original = rows(sql)
     sql.run("CREATE USER IF NOT EXISTS script")

@@ -15,7 +15,6 @@ from itertools import count, groupby
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import ClusterError
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
@@ -71,12 +70,14 @@ class Applier:
     def run_atomically(self) -> None:
         """Run all statements in one transaction, or none if any of them meets a conflict."""
         self._is_last_pass = True
-        for attempt in range(1, _ATTEMPTS + 1):
+        attempt = 1
+        while True:
             try:
                 failures, rows = self._try_transaction(self._plan.groups(), waits=True)
             except StatementRejectedError as e:
                 if e.code not in _TRANSIENT or attempt == _ATTEMPTS:
                     raise
+                attempt += 1
                 continue
             if not failures:
                 self._advance(rows)
@@ -88,7 +89,6 @@ class Applier:
             if not self._plan.is_exact:
                 self._plan.withdraw()
                 return
-        raise ClusterError("other clients keep changing the rows; nothing was changed")
 
     def reload(self) -> None:
         """Make TiDB use the reverted rows of system tables, or record that it does not yet."""
@@ -157,14 +157,14 @@ class Applier:
                 f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
             )
         is_reverted = found[0][0] if found else step.outcome == "delete"
-        if is_reverted and group.size == 1 and step.action is not Action.UPDATE:
+        if is_reverted and group.size == 1 and step.action in (Action.DELETE, Action.INSERT):
             counts = self._plan.counts[step.table]
             counts.subtract([step.outcome])
             counts["already_reverted"] += 1
             self._finish([group], 1)
             return
         if failure.is_inexact:
-            reason = _OTHER_VALUES
+            reason = step.problem or _OTHER_VALUES
         elif found and step.action is Action.INSERT and group.size == 1:
             reason = INSERTED_AGAIN
         elif error is not None:
@@ -181,23 +181,23 @@ class Applier:
             replace(each, current=current[n] if found else None)
             for n, each in enumerate(step.values)
         ]
-        self._leave_alone(group, DEPENDENT, step, Conflict(step.table, step.row, reason, values))
+        self._leave_alone(group, DEPENDENT, Conflict(step.table, step.row, reason, values))
 
-    def _leave_alone(
-        self, group: Group, reason: str, failed: Step | None = None, cause: Conflict | None = None
-    ) -> None:
-        """Record all rows of a group as conflicts; that of the step `failed` as `cause`."""
+    def _leave_alone(self, group: Group, reason: str, cause: Conflict | None = None) -> None:
+        """Record all rows of a group as conflicts; the one that has failed as `cause`."""
         rows = 0
         for step in self._plan.steps([group]):
+            if step.action is Action.GUARD:
+                continue
             conflict = Conflict(step.table, step.row, reason, step.values)
             if step.outcome:
                 rows += 1
                 self._plan.counts[step.table].subtract(
                     filter(None, (step.outcome, step.counted_as))
                 )
-            self._plan.add_conflict(
-                cause if cause and step == failed else conflict, is_counted=bool(step.outcome)
-            )
+            if cause and (step.table, step.row) == (cause.table, cause.row):
+                conflict = cause
+            self._plan.add_conflict(conflict, is_counted=bool(step.outcome))
         self._finish([group], rows)
 
     def _finish(self, groups: Sequence[Group], rows: int) -> None:
@@ -207,7 +207,7 @@ class Applier:
 
 
 def _lock(transaction: SqlTransaction, steps: Iterable[Step]) -> None:
-    existing = sorted((each.source, each.row) for each in steps if each.action is not Action.INSERT)
+    existing = sorted((each.source, each.row) for each in steps if each.action < Action.INSERT)
     for source, own in groupby(existing, lambda each: each[0]):
         rows = " OR ".join(row for _, row in own)
         transaction.run(f"SELECT 1 FROM {source} WHERE {rows} FOR UPDATE NOWAIT")
@@ -216,7 +216,7 @@ def _lock(transaction: SqlTransaction, steps: Iterable[Step]) -> None:
 def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
     try:
         with _settings(transaction, step):
-            if not transaction.run(step.statement):
+            if step.statement and not transaction.run(step.statement):
                 return _Failure(step)
             if step.check and not transaction.rows(step.check):
                 return _Failure(step, is_inexact=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from hashlib import blake2b
 
@@ -12,8 +12,12 @@ from msgspec import Struct
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.statements import TableStatements, key_of
+from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.decode_column import TEXTS
+
+PARENT_GONE = "the row that its foreign key referred to was deleted or has another key"
+HAS_CHILDREN = "rows of a foreign key refer to it"
 
 
 class Role(IntEnum):
@@ -34,12 +38,14 @@ Token = tuple[Role, bytes]
 
 
 class Reference(Struct, frozen=True):
-    """An enforced foreign key. All names are in lowercase."""
+    """An enforced foreign key. The names are in lowercase, and the sources are those in SQL."""
 
     child: str
     columns: tuple[str, ...]
     parent: str
     parent_columns: tuple[str, ...]
+    child_source: str
+    parent_source: str
 
 
 class _Constraint(Struct, frozen=True):
@@ -48,6 +54,7 @@ class _Constraint(Struct, frozen=True):
     role: Role
     name: object
     parts: Sequence[tuple[int, int]]
+    reference: Reference | None = None
 
 
 class Constraints:
@@ -71,19 +78,13 @@ class Constraints:
                 self._all.append(_Constraint(Role.UNIQUE, name, parts))
         self._foreign: list[_Constraint] = []
         for each in references:
-            ends = (
-                (Role.CHILD, each.child, each.columns),
-                (
-                    Role.PARENT,
-                    each.parent,
-                    each.parent_columns,
-                ),
-            )
+            ends = [(Role.CHILD, each.child, each.columns)]
+            ends.append((Role.PARENT, each.parent, each.parent_columns))
             for role, table, names in ends:
                 if table == sql.name.lower() and all(one in sql.places for one in names):
                     parts = [(sql.places[one], -1) for one in names]
                     self._foreign.append(
-                        _Constraint(role, (each.parent, each.parent_columns), parts)
+                        _Constraint(role, (each.parent, each.parent_columns), parts, each)
                     )
         self._all += self._foreign
 
@@ -107,6 +108,22 @@ class Constraints:
         kept = self._tokens(self._foreign, after) if after else set()
         return self._tokens(self._foreign, before) - kept
 
+    def guards(self, current: Row | None, wanted: Row | None) -> Iterator[tuple[str, str]]:
+        """Yield the queries that find a row if a change keeps a foreign key, with the problem."""
+        for each in self._foreign:
+            row, other = (wanted, current) if each.role is Role.CHILD else (current, wanted)
+            kept = self._tokens([each], other) if other else set()
+            if not row or not self._tokens([each], row) - kept or not (key := each.reference):
+                continue
+            values = [row[n] for n, _ in each.parts]
+            parent = _finding(key.parent_source, key.parent_columns, values)
+            if each.role is Role.CHILD:
+                yield f"{parent} FOR UPDATE", PARENT_GONE
+            else:
+                child = _finding(key.child_source, key.columns, values)
+                condition = f"NOT EXISTS ({child} FOR UPDATE) OR EXISTS ({parent})"
+                yield f"SELECT 1 FROM DUAL WHERE {condition}", HAS_CHILDREN
+
     def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:
         found = set()
         for each in constraints:
@@ -115,6 +132,11 @@ class Constraints:
                 digest = blake2b(repr((each.name, values)).encode(), digest_size=16).digest()
                 found.add((each.role, digest))
         return found
+
+
+def _finding(source: str, columns: Sequence[str], values: Sequence[str]) -> str:
+    equal = (f"{quoted(name)} = {value}" for name, value in zip(columns, values, strict=True))
+    return f"SELECT 1 FROM {source} WHERE {' AND '.join(equal)} LIMIT 1"
 
 
 def _fold(column: Column, literal: str, length: int) -> str:

@@ -95,18 +95,24 @@ class RowHistory:
         self._whole: list[_Entry] = []
         self._locked_at = 0
         self._doubt = ""
+        self._reversal: Write | None = None
 
     def add(self, write: Write) -> None:
         """Record the next write."""
-        is_selected = write.author == Author.SELECTED
+        # If an undo is itself undone, the selected writes are back.
+        is_selected = write.author == Author.SELECTED or self._repeats_selected(write)
         if is_selected:
+            self._reversal = None
             if not self.since:
                 self.since, self.before = write.ts, write.before
             self.after, self._doubt = write.after, self._doubt or write.doubt
         elif self.since and write.author == Author.OTHER:
             self._drop_void()
-        if self.since and write.author == Author.UNDO:
+        if self.since and write.author == Author.UNDO and not is_selected:
+            selected = self._count_selected()
             self._take_back(write)
+            if self._count_selected() < selected:
+                self._reversal = write
         elif self.since:
             self._push(write, is_selected=is_selected)
         self.current = write.after
@@ -126,9 +132,25 @@ class RowHistory:
         return self._decide_columns(current, 1 << 64, overwrites)
 
     @property
-    def has_doubt(self) -> bool:
-        """Whether the source does not know what the row was before, so it cannot be overwritten."""
-        return bool(self._doubt)
+    def can_overwrite(self) -> bool:
+        """Whether it is known what the row was before, and under which key it is now."""
+        return not self._doubt and not any(
+            each.is_uncertain and not each.is_selected for each in self._whole
+        )
+
+    def _count_selected(self) -> int:
+        stacks = self._whole, *self._columns.values()
+        return sum(each.is_selected for stack in stacks for each in stack)
+
+    def _repeats_selected(self, write: Write) -> bool:
+        """Return whether a write of an undo reverses the one that reverted selected writes."""
+        if write.author != Author.UNDO or (reversal := self._reversal) is None:
+            return False
+        old, new = write.before, write.after
+        if not (old and new and reversal.before and reversal.after):
+            return (old is None, new is None) == (reversal.after is None, reversal.before is None)
+        reset = (n for n in _differing(reversal.before, reversal.after) if n not in self._automatic)
+        return any(old[n] != new[n] == reversal.before[n] for n in reset)
 
     def _everything(self) -> list[int]:
         return list(range(len(self.before or self.after or self.current or ())))

@@ -17,14 +17,12 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 import msgspec
 from msgspec import Struct
 
-from bkctl.history.undo.constraints import Role, Token
+from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
 from bkctl.history.undo.decide import Decision, Row, Write
 from bkctl.history.undo.literals import UTC
 
 DEPENDENT = "it can be reverted only together with a row that has a conflict"
 VALUE_IN_USE = "a unique value is in use by another row"
-PARENT_GONE = "the row that its foreign key referred to was deleted or has another key"
-HAS_CHILDREN = "rows of a foreign key refer to it"
 
 _SCHEMA = """
     -- `part` numbers the groups. A row has a `blocked` reason if it is left alone entirely.

@@ -18,8 +18,8 @@ _PRIMARY_INDEX_ID = 1
 MARK_SETTINGS = (
     "SET @bkctl_mark = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE table_schema = "
     "'mysql' AND table_name = 'tidb' AND privileges LIKE '%select%' AND privileges LIKE "
-    f"'%update%'), 'DO (SELECT 1 FROM mysql.tidb WHERE variable_name = ''{UNDO_MARK}'' "
-    "FOR UPDATE)', 'DO 0')",
+    f"'%update%'), 'SELECT 1 FROM mysql.tidb WHERE variable_name = ''{UNDO_MARK}'' "
+    "FOR UPDATE', 'DO 0')",
     "PREPARE bkctl_mark FROM @bkctl_mark",
 )
 """The statements that prepare `MARK`. It does nothing for a user who may not lock the row."""

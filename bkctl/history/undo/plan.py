@@ -10,6 +10,7 @@ statements     the SQL for them
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, groupby
 from operator import attrgetter
@@ -21,7 +22,7 @@ from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo import moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
-from bkctl.history.undo.constraints import Constraints
+from bkctl.history.undo.constraints import Constraints, Reference
 from bkctl.history.undo.counters import Counters
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_DELETED, Author, Decision, Row, RowHistory
 from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
@@ -31,7 +32,7 @@ from bkctl.history.undo.marks import marked_transactions
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import Candidate, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
-from bkctl.history.undo.steps import Conflict, LaterWrite, Plan, Step
+from bkctl.history.undo.steps import Action, Conflict, LaterWrite, Plan, Step
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
@@ -68,6 +69,10 @@ def plan_undo(
                 plan.reloads[name] = reload
                 plan.notes.append(f"table {name}: the undo ends with {reload}, which TiDB requires")
     if changed:
+        children = {name.lower() for name in changed}
+        parents = {each.parent for each in references(tables) if each.child in children}
+        if wanted is not None and parents - names:
+            tables = physical_tables(history, wanted, with_foreign_keys=True, also=parents)
         _Planner(history, tables, request, plan, live).run(changed)
 
 
@@ -82,7 +87,13 @@ class _Planner:
     ) -> None:
         self._live, self._entries = live, IndexEntries(history, plan.database)
         self._history, self._request, self._plan = history, request, plan
-        self._tables, self._references = by_name(tables), references(tables)
+        self._tables = {name.lower(): parts for name, parts in by_name(tables).items()}
+        self._references: dict[str, list[Reference]] = defaultdict(list)
+        for each in references(tables):
+            if any(part.until is None for part in self._tables.get(each.parent, ())):
+                for name in {each.child, each.parent}:
+                    self._references[name].append(each)
+        self._constraints: dict[str, Constraints] = {}
         self._marked = marked_transactions(history)
         plan.database.executescript(f"{table_writes.SCHEMA}; {moves.SCHEMA}")
         self._dependencies = Dependencies(plan.database)
@@ -109,16 +120,14 @@ class _Planner:
 
     def _read_relatives(self, changed: set[str]) -> None:
         """Read the parents and children of the changed tables, and all that a cascade reached."""
-        tables = {name.lower(): parts for name, parts in self._tables.items()}
-        pending = [each.parent for each in self._references if each.child in changed]
-        pending += [each.child for each in self._references if each.parent in changed]
-        seen = set(changed)
+        linked = (each for name in changed for each in self._references[name])
+        pending, seen = [name for one in linked for name in (one.parent, one.child)], set(changed)
         while pending:
-            if (name := pending.pop()) in seen or name not in tables:
+            if (name := pending.pop()) in seen:
                 continue
             seen.add(name)
-            if self._read_table(tables[name], is_reverted=False):
-                pending += [each.child for each in self._references if each.parent == name]
+            if self._read_table(self._tables[name], is_reverted=False):
+                pending += [each.child for each in self._references[name]]
 
     def _author(self, version: Version) -> Author:
         if self._request.selects(version):
@@ -135,7 +144,8 @@ class _Planner:
         writes = TableWrites(self._plan.database, sql)
         for part in live:
             writes.read(self._history, part, self._author)
-        constraints = Constraints(sql, self._references)
+        constraints = Constraints(sql, self._references[sql.name.lower()])
+        self._constraints[sql.name] = constraints
         is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
         moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
@@ -205,14 +215,15 @@ class _Planner:
 
     def _decide(self, writes: TableWrites, row: RowHistory) -> Outcome:
         keys = [key_of(each) for each in (row.before, row.after, row.current) if each]
+        overwrites = self._request.overwrites and row.can_overwrite
         if keys and writes.is_reverted(keys):
             decision = Decision(row.current)
         else:
-            decision = row.decide(overwrites=self._request.overwrites)
+            decision = row.decide(overwrites=overwrites)
         if decision.wanted and writes.sql.generated:
             wanted = writes.sql.with_generated(decision.wanted, row.before, row.current)
             decision = replace(decision, wanted=wanted)
-        overwrites = bool(decision.reason) and self._request.overwrites and not row.has_doubt
+        overwrites &= bool(decision.reason)
         return Outcome(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
 
     def _add_outcomes(
@@ -281,6 +292,17 @@ class _Planner:
             time_zone=outcome.time_zone,
         ):
             yield replace(step, counted_as=counted_as)
+        # Foreign keys are not checked by TiDB, and other clients may write after the planning.
+        if not self._request.overwrites:
+            for query, problem in self._constraints[sql.name].guards(current, wanted):
+                yield replace(
+                    step,
+                    action=Action.GUARD,
+                    statement="",
+                    check=query,
+                    outcome="",
+                    problem=problem,
+                )
 
     def _add_conflict(
         self, outcome: Outcome, reason: str, columns: Iterable[int], *, is_overwritten: bool

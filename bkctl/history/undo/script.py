@@ -36,24 +36,17 @@ def script(plan: Plan, *, is_atomic: bool) -> Iterator[str]:
         yield from _transaction(plan.steps(), is_atomic=True)
     else:
         for batch in plan.batches():
-            for is_single, groups in groupby(batch, lambda group: group.size == 1):
-                if is_single:
-                    yield from _independent(plan.steps(list(groups)))
-                    continue
-                for group in groups:
-                    yield from _transaction(plan.steps([group]), is_atomic=True)
+            # Only a single statement without a check never has to be rolled back.
+            for is_plain, groups in groupby(
+                batch, lambda one: one.size == 1 and not one.has_checks
+            ):
+                for part in [list(groups)] if is_plain else ([each] for each in groups):
+                    yield from _transaction(plan.steps(part), is_atomic=not is_plain)
     yield "SET autocommit = 1"
     for statement in reloads:
         yield statement
         yield _COUNT_ERROR
     yield _REPORT
-
-
-def _independent(steps: Iterable[Step]) -> Iterator[str]:
-    """Yield transactions for unrelated rows. A row with a check needs one that it can roll back."""
-    for has_check, own in groupby(steps, lambda step: bool(step.check)):
-        for part in ([each] for each in own) if has_check else [own]:
-            yield from _transaction(part, is_atomic=has_check)
 
 
 def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
@@ -63,7 +56,8 @@ def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
     for step in steps:
         if step.settings:
             yield step.prelude
-        yield from _lines(step.statement, _COUNT)
+        if step.statement:
+            yield from _lines(step.statement, _COUNT)
         if step.check:
             yield from _lines(
                 f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR

@@ -41,6 +41,7 @@ class Action(IntEnum):
     DELETE = 0
     UPDATE = 1
     INSERT = 2
+    GUARD = 3
 
 
 class Values(Struct, frozen=True):
@@ -81,6 +82,7 @@ class Step(Struct, frozen=True, array_like=True):
     - `counted_as`: how the plan has counted a conflict in this row, if it has one.
     - `settings`: assignments to the session variables that the statement needs otherwise.
     - `check`: a query that must find a row after the statement, or "".
+    - `problem`: for a guard, which has only a check, what it means if that finds no row.
     """
 
     action: Action
@@ -94,6 +96,7 @@ class Step(Struct, frozen=True, array_like=True):
     counted_as: str = ""
     settings: Sequence[str] = ()
     check: str = ""
+    problem: str = ""
 
     @property
     def prelude(self) -> str:
@@ -102,10 +105,11 @@ class Step(Struct, frozen=True, array_like=True):
 
 
 class Group(Struct, frozen=True):
-    """Statements that are committed together or not at all; `size` is their number."""
+    """Statements that are committed together or not at all; `size` does not count guards."""
 
     id: int
     size: int
+    has_checks: bool
 
 
 class Plan:
@@ -114,7 +118,7 @@ class Plan:
     def __init__(self, database: sqlite3.Connection) -> None:
         self.database = database
         database.executescript(
-            "CREATE TABLE groups (id INTEGER PRIMARY KEY, size, bytes);"
+            "CREATE TABLE groups (id INTEGER PRIMARY KEY, size, has_checks, bytes);"
             "CREATE TABLE steps (number, action, step);"
             "CREATE INDEX by_group ON steps (number, action);"
             "CREATE TABLE conflicts (conflict); CREATE TABLE later_writes (later_write)"
@@ -139,19 +143,23 @@ class Plan:
     def add_group(self, steps: Iterable[Step]) -> None:
         """Add and count the statements of rows that depend on each other, or of a single row."""
         self._added += 1
-        actions, size, total = set(), 0, 0
+        actions, size, total, has_checks = set(), 0, 0, False
         for step in steps:
             stored = _ENCODER.encode(step)
             row = self._added, int(step.action), stored
             self.database.execute("INSERT INTO steps VALUES (?, ?, ?)", row)
-            actions.add(step.action)
-            size, total = size + 1, total + len(stored)
+            total, has_checks = total + len(stored), has_checks or bool(step.check)
+            if step.action is not Action.GUARD:
+                actions.add(step.action)
+                size += 1
             if step.outcome:
                 self.counts[step.table][step.outcome] += 1
         if size:
             kind = actions.pop() if len(actions) == 1 else _MIXED
             id = (_ALONE if size > _PAGE_STEPS else kind) << _NUMBER_BITS | self._added
-            self.database.execute("INSERT INTO groups VALUES (?, ?, ?)", (id, size, total))
+            self.database.execute(
+                "INSERT INTO groups VALUES (?, ?, ?, ?)", (id, size, has_checks, total)
+            )
 
     def add_conflict(self, conflict: Conflict, *, is_counted: bool = True) -> None:
         """Add a conflict. A row that is listed under two keys is counted once."""
@@ -182,10 +190,10 @@ class Plan:
         while True:
             batch, steps, total = list[Group](), 0, 0
             rows = self.database.execute(f"SELECT * FROM groups WHERE id {order}", (last,))
-            for id, size, used in rows:
+            for id, size, has_checks, used in rows:
                 if batch and id >> _NUMBER_BITS != last >> _NUMBER_BITS:
                     break
-                batch.append(Group(id, size))
+                batch.append(Group(id, size, bool(has_checks)))
                 last, steps, total = id, steps + size, total + used
                 if steps >= _PAGE_STEPS or total >= _PAGE_BYTES:
                     break

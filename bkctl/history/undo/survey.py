@@ -13,6 +13,7 @@ from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.undo.aftereffects import describe_successor
 from bkctl.history.undo.constraints import Reference
 from bkctl.history.undo.live_table import LiveTables
+from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import read_foreign_keys
 
 
@@ -57,6 +58,8 @@ def references(tables: Sequence[PhysicalTable]) -> list[Reference]:
             tuple(each.folded for each in key.cols or ()),
             f"{key.database.text or info.database.name}.{key.table.text}".lower(),
             tuple(each.folded for each in key.ref_cols or ()),
+            quoted(info.database.name, info.name),
+            quoted(key.database.text or info.database.name, key.table.text),
         )
         for info in {each.id: each for each in newest if not each.problem}.values()
         for key in read_foreign_keys(info)
@@ -115,6 +118,9 @@ def _find_obstacle(
     is_original = first.since <= history.start_ts
     if not request.txns and is_original and table.until and table.until <= request.end_ts:
         return f"{gone} in this time range, and undo does not revert DDL"
+    in_range = {each.info.id for each in table.definitions if each.since <= request.end_ts}
+    if not request.txns and len(in_range) > 1:
+        return "a partition was exchanged in this time range, and undo does not revert DDL"
     if not definitions:
         return ""
     if is_copy and not history.is_net:

@@ -23,7 +23,7 @@ SCHEMA = """
     -- The write `target` has put a row under its key that the write `source` took from another.
     CREATE TABLE moves (target INTEGER PRIMARY KEY, source UNIQUE);
     -- Writes that may have exchanged rows with each other share a token.
-    CREATE TABLE uncertain (id, token, PRIMARY KEY (id, token)) WITHOUT ROWID;
+    CREATE TABLE uncertain (id INTEGER, token, PRIMARY KEY (id, token)) WITHOUT ROWID;
     -- From the time `ts` on, a key holds the row `identity`. Until then, a key is its own identity.
     CREATE TABLE tenants (key, ts, identity, PRIMARY KEY (key, ts)) WITHOUT ROWID;
     CREATE TABLE by_identity (identity, ts, id, PRIMARY KEY (identity, ts)) WITHOUT ROWID;

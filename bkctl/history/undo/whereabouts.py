@@ -6,18 +6,28 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 
 _SCHEMA = """
-    CREATE TABLE exchanges (id, ts, token, PRIMARY KEY (id, ts, token)) WITHOUT ROWID;
+    CREATE TABLE exchanges (
+        ts INTEGER, id INTEGER, token, PRIMARY KEY (ts, id, token)
+    ) WITHOUT ROWID;
     CREATE INDEX by_exchange ON exchanges (token);
-    CREATE TABLE exchanged (id INTEGER PRIMARY KEY, name, condition, conflict_since)
+    -- From the time `reached_at` on, the row may be one of the conflicts.
+    CREATE TABLE exchanged (id INTEGER PRIMARY KEY, name, condition, is_conflict, reached_at)
 """
-# The walk alternates between rows and tokens, and only goes forward in time.
+# The walk alternates between the rows and tokens of one commit.
+_SPREAD = """
+    WITH RECURSIVE walk (id, token) AS (
+        SELECT id, NULL FROM exchanges CROSS JOIN exchanged USING (id)
+        WHERE ts = :ts AND reached_at <= :ts
+        UNION SELECT CASE WHEN walk.id IS NULL THEN own.id END,
+            CASE WHEN walk.id NOT NULL THEN own.token END
+        FROM walk CROSS JOIN exchanges AS own
+        ON own.ts = :ts AND own.id = walk.id OR own.token = walk.token
+    ) UPDATE exchanged SET reached_at = :ts
+    WHERE id IN (SELECT id FROM walk) AND (reached_at IS NULL OR reached_at > :ts)
+"""
 _CANDIDATES = """
-    WITH RECURSIVE walk (node, since) AS (
-        SELECT id, conflict_since FROM exchanged WHERE conflict_since NOT NULL
-        UNION SELECT CASE WHEN id = node THEN token ELSE id END, ts
-        FROM walk JOIN exchanges ON id = node AND ts >= since OR token = node
-    ) SELECT name, condition FROM exchanged
-    WHERE id IN (SELECT node FROM walk) AND condition NOT NULL AND conflict_since IS NULL
+    SELECT name, condition FROM exchanged
+    WHERE reached_at NOT NULL AND condition NOT NULL AND NOT is_conflict
 """
 
 
@@ -31,13 +41,16 @@ class Whereabouts:
     def add_write(self, id: int, ts: int, tokens: Iterable[bytes]) -> None:
         """Record that a write may have exchanged a row with those that share one of the tokens."""
         for token in tokens:
-            self._database.execute("INSERT INTO exchanges VALUES (?, ?, ?)", (id, ts, token))
+            self._database.execute("INSERT INTO exchanges VALUES (?, ?, ?)", (ts, id, token))
 
     def add_row(self, id: int, table: str, where: str | None, conflict_since: int | None) -> None:
         """Add a row with its condition, if it exists; and if it conflicts, when it was changed."""
-        row = id, table, where, conflict_since
-        self._database.execute("INSERT INTO exchanged VALUES (?, ?, ?, ?)", row)
+        row = id, table, where, conflict_since is not None, conflict_since
+        self._database.execute("INSERT INTO exchanged VALUES (?, ?, ?, ?, ?)", row)
 
     def candidates(self) -> Iterator[tuple[str, str]]:
         """Yield the table and condition of each further row that may be one of the conflicts."""
-        return iter(self._database.execute(_CANDIDATES))
+        run = self._database.execute
+        for (ts,) in run("SELECT DISTINCT ts FROM exchanges ORDER BY ts"):
+            run(_SPREAD, {"ts": ts})
+        return iter(run(_CANDIDATES))

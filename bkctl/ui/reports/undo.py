@@ -77,7 +77,7 @@ def print_undo_json(plan: Plan) -> None:
         for each in plan.conflicts()
     )
     statements = chain(
-        ((each.table, each.statement, each.prelude) for each in plan.steps()),
+        ((each.table, each.statement, each.prelude) for each in plan.steps() if each.statement),
         ((table, reload, "") for table, reload in plan.reloads.items()),
     )
     later_writes = ((each.table, each.row, each.columns) for each in plan.later_writes())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.history.undo import decide, dependencies
+from bkctl.history.undo import constraints, decide, dependencies
 from tests.history.undo.world import World
 
 PEOPLE = "INSERT INTO p VALUES (1, 71, 0), (2, 72, 0), (3, 73, 0)"
@@ -136,7 +136,7 @@ def test_child_does_not_return_without_its_parent(world):
     world.commit("INSERT INTO child VALUES (1, 1, 0), (2, 2, 0)")
     accident = world.commit("DELETE FROM child")
     world.commit("DELETE FROM p WHERE id = 1")
-    assert reasons(world.undo(accident, only="child")) == {"`id` = 1": dependencies.PARENT_GONE}
+    assert reasons(world.undo(accident, only="child")) == {"`id` = 1": constraints.PARENT_GONE}
     assert world.table("child") == [(2, 2, 0)]
 
 
@@ -155,7 +155,7 @@ def test_parent_keeps_its_later_children(world, accident, parent):
     id = world.commit(*accident)
     world.commit(f"INSERT INTO child VALUES (1, {parent}, 0)")
     damaged = world.table("p")
-    assert reasons(world.undo(id))[f"`id` = {parent}"] == dependencies.HAS_CHILDREN
+    assert reasons(world.undo(id))[f"`id` = {parent}"] == constraints.HAS_CHILDREN
     assert world.table("p") == damaged
 
 
@@ -175,3 +175,40 @@ def test_own_writes_are_recognized_on_a_hot_row(world):
     assert not world.undo(*payments[:-1]).is_exact
     assert world.undo(*payments).is_exact
     assert world.table("p") == ORIGINAL
+
+
+@pytest.mark.parametrize("accident", [[pay(1)], ["DELETE FROM p"], SHIFT, SWAP])
+def test_transaction_is_reverted_again_after_its_undo_was_undone(world, accident):
+    id = world.commit(*accident)
+    assert world.undo(id).is_exact
+    assert world.undo(world.last_id).is_exact
+    assert world.table("p") != ORIGINAL
+    assert (world.undo(id).is_exact, world.table("p")) == (True, ORIGINAL)
+
+
+@pytest.mark.parametrize(
+    ("accident", "race", "reason"),
+    [
+        ("DELETE FROM child", "DELETE FROM p WHERE id = 1", constraints.PARENT_GONE),
+        ("INSERT INTO p VALUES (4, 0, 0)", "UPDATE child SET parent = 4", constraints.HAS_CHILDREN),
+    ],
+)
+def test_foreign_keys_hold_against_writes_after_the_planning(world, accident, race, reason):
+    world.commit("INSERT INTO child VALUES (1, 1, 0)")
+    plan = world.undo(world.commit(accident), race=race)
+    assert (list(reasons(plan).values()), plan.total("conflicts")) == ([reason], 1)
+    assert world.transactions == 0
+
+
+def test_row_that_may_have_moved_is_not_overwritten(world):
+    accident = world.commit(pay(1))
+    world.commit("UPDATE p SET id = 101, name = 0 WHERE id = 1")
+    damaged, plan = world.table("p"), world.undo(accident, overwrite=True)
+    assert (plan.is_exact, world.table("p")) == (False, damaged)
+    assert [each.row for each in plan.conflicts()] == ["`id` = 1", "`id` = 101"]
+
+
+def test_atomic_undo_passes_over_many_rows_that_are_already_gone(world):
+    accident = world.commit(*(f"INSERT INTO h (v) VALUES ({n})" for n in range(1300)))
+    plan = world.undo(accident, atomic=True, race="DELETE FROM h WHERE v > 0")
+    assert (plan.is_exact, plan.total("delete"), world.table("h")) == (True, 1, [])

@@ -14,7 +14,7 @@ from bkctl.history.undo.apply import Applier
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import Plan
 from bkctl.history.undo.survey import UndoRequest
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.sql import StatementRejectedError
@@ -38,7 +38,12 @@ class MemoryHistory:
         self.start_ts, self.end_ts = start_ts, end_ts
 
     def schemas(self, needed=None):
-        return [self._infos[0].database, MYSQL_TIDB.database], self._infos
+        tables = self._infos
+        if needed and needed.table:
+            tables = [
+                one for one in tables if needed.table(one.database, one, to_json(one.document))
+            ]
+        return [self._infos[0].database, MYSQL_TIDB.database], tables
 
     def changed(self, start, end):
         for key in sorted(key for key in self._versions if start <= key < end):
@@ -62,7 +67,7 @@ class World:
         self._clock = count(460_000_000_000_000_000)
         self._infos, self._stored, self._versions = {}, {}, defaultdict(list)
         self._is_marked = False
-        self.transactions = 0
+        self.transactions = self.last_id = 0
         for id, (name, text) in enumerate(tables.items(), 100):
             self._create(id, name, text.split())
 
@@ -144,11 +149,13 @@ class World:
         if self._is_marked:
             self._versions[MARK_KEY].append(Version(commit_ts, start_ts, None, is_lock=True))
         self._stored, self._is_marked = stored, False
+        self.last_id = start_ts
         return start_ts
 
     # The rest stands in for SqlClient and SqlTransaction.
 
     def rows(self, statement):
+        statement = statement.replace(" FOR UPDATE", "").replace(" FROM DUAL", "")
         found = self._db.execute(statement.replace("<=>", "IS").replace("AS BINARY", "AS BLOB"))
         return found.fetchall()
 
