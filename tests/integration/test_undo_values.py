@@ -16,6 +16,7 @@ pytestmark = pytest.mark.cluster
 DATABASE = "values_undo"
 TABLE = f"{DATABASE}.t"
 TIMES = ("2025-01-01 20:00:00.25", "2025-10-26 01:30:00", "2025-07-01 02:00")
+NOON = 1_749_988_800
 ZONES = ("+08:00", "+01:00", "-03:30")
 
 
@@ -125,7 +126,8 @@ def test_review_without_tidb_leaves_only_rows_alone_that_depend_on_the_zone(clus
     assert sql.run("SELECT * FROM t") == []
 
 
-def test_row_stays_writable_and_later_writes_stay(cluster, sql, way):
+@pytest.mark.parametrize("pause", [0, 1, 3600])
+def test_row_stays_writable_and_later_writes_stay(cluster, sql, way, pause):
     sql.run(
         "CREATE TABLE t (id INT PRIMARY KEY, ts TIMESTAMP NULL, n INT, u INT UNIQUE,"
         " at TIMESTAMP DEFAULT '2025-03-01 01:00:00' ON UPDATE CURRENT_TIMESTAMP,"
@@ -133,13 +135,17 @@ def test_row_stays_writable_and_later_writes_stay(cluster, sql, way):
         " a INT AS (HOUR(at)) STORED, KEY (d))"
     )
     sql.run("INSERT INTO t (id, ts, n, u) VALUES (1, '2025-01-02 03:00', 0, 1), (2, ts, 0, 2)")
+    sql.run(f"SET timestamp = {NOON}")
     txn = commit(sql, "UPDATE t SET ts = '2025-05-05 05:00' WHERE id = 1")
-    sql.run("UPDATE t SET n = 100 WHERE id = 1")
+    sql.run(f"SET timestamp = {NOON + pause}")
+    # Unless `at` is assigned, TiDB 8.5 leaves the column that is generated from it outdated.
+    sql.run("UPDATE t SET n = 100, at = NOW() WHERE id = 1")
     undo(cluster, txn, way)
     assert sql.run("SELECT d, h, a = HOUR(at) FROM t WHERE id = 1") == [
         (b"2025-01-02", b"103", b"1")
     ]
     before = checksum(sql)
+    sql.run(f"SET timestamp = {NOON + 2 * pause}")
     swap = ("UPDATE t SET u = -u", "UPDATE t SET u = 3 + u")
     undo(cluster, commit(sql, *swap), way)
     assert checksum(sql) == before
