@@ -176,7 +176,9 @@ class _LogHistory:
             ts, is_put = first.commit_ts, first.value is not None
             if ts <= verdict.proven_until:
                 return ""
-            if is_put and ts > verdict.overwritten_until and verdict.is_indexed(ts):
+            # A REPLACE of an ingested row can write the same index entries as an insert does.
+            is_plain = not verdict.evidence and ts > verdict.overwritten_until
+            if is_put and is_plain and verdict.is_indexed(ts):
                 return ""
         if not verdict.evidence:
             return _UNPROVEN

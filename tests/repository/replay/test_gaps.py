@@ -130,7 +130,8 @@ def test_a_new_row_without_an_index_entry_was_ingested(scene, table_id):
     scene.write(table_id, 7, 20)
     scene.insert(table_id, 8, 30)
     assert f"`{NAMES[table_id]}` has rows that are in neither" in scene.gaps()
-    assert scene.doubted(table_id, 15) == [7]
+    # Row 8 may be a REPLACE of an ingested row.
+    assert scene.doubted(table_id, 15) == [7, 8]
 
 
 def test_a_replaced_index_entry_proves_no_insert(scene):
