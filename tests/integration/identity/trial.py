@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from dataclasses import dataclass
+from itertools import compress, pairwise
 
 import pytest
 
@@ -96,11 +97,13 @@ class Trial:
 
 
 def _selections(history: History) -> list[list[object]]:
-    ids = [["--txn", id] for id, _ in history.bad]
-    if history.story.selection is Selection.REVERSE:
-        return ids[::-1]
     if history.story.selection is Selection.RANGE:
         return [["--start-ts", history.bad[0][0], "--end-ts", history.bad[-1][1]]]
+    # A swap of the keys of equal rows changes nothing, so `bkctl changes` has no ID for it.
+    shows = [old.state != new.state for old, new in pairwise(history.commits) if new.is_bad]
+    ids = [["--txn", id] for id, _ in compress(history.bad, shows)]
+    if history.story.selection is Selection.REVERSE or not ids:
+        return ids[::-1]
     return [[word for each in ids for word in each]]
 
 
