@@ -262,7 +262,9 @@ class _Planner:
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
         wanted, reason = decision.wanted, decision.reason
-        if verdict.blocked is not None and (reason or decision.is_settled or wanted != current):
+        # An uncertain row that looks unchanged can be another row with the same values.
+        is_open = reason or decision.is_settled or decision.is_uncertain or wanted != current
+        if verdict.blocked is not None and is_open:
             changed = range(len(sql.columns))
             columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
             if decision.is_settled:

@@ -67,6 +67,14 @@ def test_uncertain_moves_are_reverted_only_if_nobody_wrote_the_rows(world, accid
     assert reasons(plan)["`id` = 1"] == dependencies.DEPENDENT
 
 
+def test_equal_row_under_a_shifted_key_is_listed_with_its_group(world):
+    accident = world.commit(*SHIFT, "INSERT INTO p VALUES (1, 71, 0)", rewritten=("p", 1))
+    world.commit(pay(4))
+    assert {each.row for each in world.undo(accident).conflicts()} == {
+        f"`id` = {id}" for id in (1, 2, 3, 4)
+    }
+
+
 def test_increments_are_not_taken_for_moves(world):
     accident = world.commit("UPDATE p SET name = name + 1")
     world.commit(pay(2))

@@ -102,8 +102,11 @@ class World:
         info = read_table(DatabaseInfo(1, "d", {}), json.dumps(document).encode())
         self._infos[name] = info, names
 
-    def commit(self, *statements: str) -> int:
-        """Run a transaction, and return its ID."""
+    def commit(self, *statements: str, rewritten: tuple[str, int] | None = None) -> int:
+        """Run a transaction, and return its ID. The table's row `rewritten` is put in any case."""
+        if rewritten:
+            table, id = rewritten
+            del self._stored[made.row_key(self._infos[table][0].id, made.number(id))]
         self._db.execute("PRAGMA foreign_keys = ON")
         self._db.execute("BEGIN")
         for statement in statements:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from dataclasses import dataclass
+from itertools import pairwise
 from itertools import compress, pairwise
 
 import pytest
@@ -17,6 +18,7 @@ from tests.support.console import bkctl
 
 EXACT = "exit 0, exact"
 LISTED = "exit 8, only listed rows differ"
+INVISIBLE = "not run: a bad transaction only exchanged equal rows"
 _LEFT_ALONE = 8
 
 
@@ -32,6 +34,8 @@ class Trial:
     def judge(self, history: History) -> str:
         """Undo, assert that the result is right, and return the kind of outcome."""
         story = history.story
+        if any(new.is_bad and new.state == old.state for old, new in pairwise(history.commits)):
+            return INVISIBLE
         reports = [self._undo(history, each) for each in _selections(history)]
         reports = [each for each in reports if each]
         self.stage.check(story.shape)
@@ -63,6 +67,9 @@ class Trial:
         if story.way is Way.APPLY:
             done = listing = bkctl(*words, "--tidb", self.tidb, "--apply", "--json")
         else:
+            # Only TiDB can tell the time zone of generated values.
+            if any("ts" in table.columns for table in story.shape.tables):
+                words += ["--tidb", self.tidb]
             done = bkctl(*words)
             listing = bkctl(*words, "--json") if done.code == _LEFT_ALONE else None
         assert done.code in (0, _LEFT_ALONE), f"exit code {done.code}: {done.stderr}{done.stdout}"
