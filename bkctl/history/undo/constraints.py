@@ -76,6 +76,7 @@ class Constraints:
                 self._all.append(_Constraint(Role.RELATED, name, [(n, -1) for n in sources]))
             else:
                 self._all.append(_Constraint(Role.UNIQUE, name, parts))
+        self.has_unique_index = bool(self._all)
         self._foreign: list[_Constraint] = []
         for each in references:
             ends = [(Role.CHILD, each.child, each.columns)]

@@ -39,6 +39,7 @@ _SCHEMA = """
     ) WITHOUT ROWID;
     CREATE TABLE ties (token, id, PRIMARY KEY (token, id)) WITHOUT ROWID;
     CREATE INDEX ties_by_row ON ties (id);
+    CREATE TABLE replacements (token, id, is_insert);
     CREATE TABLE donors (id INTEGER PRIMARY KEY);
     CREATE VIEW final AS SELECT tokens.*, since, is_uncertain, is_obstacle,
         blocked IS NULL AND since NOT NULL AS is_reverted,
@@ -57,6 +58,14 @@ _TIE_HANDOVERS = f"""
     INSERT OR IGNORE INTO donors SELECT id FROM tokens WHERE current > wanted AND (role, token) IN (
         SELECT role, token FROM tokens
         WHERE role IN ({Role.UNIQUE:d}, {Role.RELATED:d}) AND current < wanted
+    )
+"""
+# A deleted row that passed no value on may have been replaced by a row that was then changed.
+_TIE_REPLACEMENTS = """
+    INSERT OR IGNORE INTO ties SELECT token, id FROM replacements
+    WHERE (is_insert OR id NOT IN (SELECT id FROM ties)) AND token IN (
+        SELECT token FROM replacements GROUP BY token
+        HAVING max(is_insert) AND max(NOT is_insert AND id NOT IN (SELECT id FROM ties))
     )
 """
 # The walk alternates between rows and tokens, so that it visits each of them once.
@@ -199,6 +208,11 @@ class Dependencies:
         for token in tokens:
             self._database.execute("INSERT OR IGNORE INTO ties VALUES (?, ?)", (token, id))
 
+    def add_replacement(self, id: int, table: str, write: Write) -> None:
+        """Record a selected insert or delete that may be a part of a REPLACE."""
+        row = f"{table} {write.ts}".encode(), id, write.before is None
+        self._database.execute("INSERT INTO replacements VALUES (?, ?, ?)", row)
+
     def excluded_cascades(self) -> list[str]:
         """Return the tables that are not reverted although a selected cascade has changed them."""
         return [name for (name,) in self._database.execute(_EXCLUDED_CASCADES)]
@@ -207,6 +221,7 @@ class Dependencies:
         """Yield the verdict on each row. The rows of a group follow each other."""
         run = self._database.execute
         self._database.executescript(_TIE_HANDOVERS)
+        run(_TIE_REPLACEMENTS)
         self._number_groups()
         while run(_SPREAD, (DEPENDENT,)).rowcount + self._block_violations():
             pass

@@ -190,6 +190,7 @@ class _Planner:
         id, name, dependencies = next(self._ids), writes.sql.name, self._dependencies
         # Like ON UPDATE columns, generated ones change with other columns, and cause no conflict.
         row = RowHistory(writes.sql.automatic.union(writes.sql.generated))
+        may_replace = constraints.has_unique_index and not self._history.is_net
         is_exchanged = False
         for each in own:
             write = each.write
@@ -208,6 +209,8 @@ class _Planner:
             ties = [name.encode() + token for token in each.ties]
             if is_selected and is_reverted:
                 dependencies.add_ties(id, ties)
+                if may_replace and (write.before is None) != (write.after is None):
+                    dependencies.add_replacement(id, name, write)
             if write.author == Author.OTHER and is_reverted:
                 self._whereabouts.add_write(id, write.ts, ties)
             is_exchanged |= bool(ties)
@@ -314,7 +317,8 @@ class _Planner:
         values = self._statements[outcome.table].describe(columns, before, after, current)
         places = {key_of(each): condition_of(each) for each in (before, after, current) if each}
         if not places:
-            self._plan.left_out.setdefault(outcome.table, reason)
+            if outcome.decision.reason:
+                self._plan.left_out.setdefault(outcome.table, reason)
             return
         where = places.pop(key_of(current or after or before or ()))
         self._plan.add_conflict(Conflict(outcome.table, where, reason, values, is_overwritten))

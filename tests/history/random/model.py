@@ -68,8 +68,10 @@ def is_plain(table: Table, history: Sequence[Writes], accident: range, race: Wri
             own_gained |= new - old
             replaced[handle] += number in accident and not (old and new)
         kinds = {(handle in rows, bool(after)) for handle, after in writes.items()}
-        if (table.key or table.options) and (
-            own_lost & own_gained or {(True, False), (False, True)} <= kinds
+        can_move = table.key or table.options
+        can_replace = can_move or any(each.is_unique for each in table.columns)
+        if (can_move and own_lost & own_gained) or (
+            can_replace and {(True, False), (False, True)} <= kinds
         ):
             return False
         for values, own in ((lost, own_lost), (gained, own_gained)):

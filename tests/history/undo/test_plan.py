@@ -112,6 +112,13 @@ def test_replaced_row_does_not_return_if_its_successor_was_written(world, later)
     assert (len(reasons(world.undo(accident))), world.table("h")) == (2, damaged)
 
 
+def test_replaced_row_depends_on_a_successor_with_another_unique_value(world):
+    world.commit("INSERT INTO h (u, v) VALUES (1, 1)")
+    accident = world.commit("REPLACE INTO h (u, v) VALUES (1, 2)", "UPDATE h SET u = 2")
+    world.commit("UPDATE h SET v = 9")
+    assert (len(reasons(world.undo(accident))), world.table("h")) == (2, [(2, 9)])
+
+
 def test_swapped_unique_values_are_reverted_together_or_not_at_all(world):
     world.commit("INSERT INTO w VALUES (1, 1, 10), (2, 2, 20)")
     swap = [f"UPDATE w SET u = {new} WHERE u = {old}" for old, new in ((1, 9), (2, 1), (9, 2))]
