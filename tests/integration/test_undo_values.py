@@ -23,6 +23,7 @@ ZONES = ("+08:00", "+01:00", "-03:30")
 @pytest.fixture(scope="module")
 def cluster(release, tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("undo_values"), release, Settings()) as own:
+        own.start()
         with own.sql() as sql:
             sql.run("SET GLOBAL time_zone = '+08:00'")
         yield own

@@ -157,7 +157,7 @@ class Applier:
                 f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
             )
         is_reverted = found[0][0] if found else step.outcome == "delete"
-        if is_reverted and group.size == 1 and step.action in (Action.DELETE, Action.INSERT):
+        if is_reverted and group.size == 1 and step.action is Action.DELETE:
             counts = self._plan.counts[step.table]
             counts.subtract([step.outcome])
             counts["already_reverted"] += 1
@@ -166,7 +166,7 @@ class Applier:
         if failure.is_inexact:
             reason = step.problem or _OTHER_VALUES
         elif found and step.action is Action.INSERT and group.size == 1:
-            reason = INSERTED_AGAIN
+            reason = _SET_BACK if is_reverted else INSERTED_AGAIN
         elif error is not None:
             is_duplicate = error.code == _DUPLICATE
             if is_duplicate and not self._is_last_pass:

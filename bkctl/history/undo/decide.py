@@ -54,7 +54,7 @@ class Write(Struct, frozen=True, gc=False):
 class Decision(Struct, frozen=True):
     """The row as it should be, or None for no row; and why the columns `conflicting` conflict.
 
-    - `is_settled`: another client has already deleted the row, or inserted it as it was.
+    - `is_settled`: another client has already deleted the row.
     - `is_uncertain`: the row may be reverted only if none of its columns is written meanwhile.
     - `kept`: the other columns, which were written later and keep their values.
     """
@@ -235,7 +235,7 @@ class RowHistory:
             )
         if is_uncertain:
             reason = MAYBE_MOVED if is_written else MAYBE_WRITTEN
-        elif current == reverted.wanted and not reverted.reason:
+        elif current is None and reverted.wanted is None and not reverted.reason:
             return Decision(current, is_settled=True)
         elif first.is_delete:
             reason = INSERTED_AGAIN

@@ -203,6 +203,11 @@ class Dependencies:
                 row = int(role), token, write.ts, id, not write.is_uncertain, excluded_table
                 self._database.execute("INSERT INTO losses VALUES (?, ?, ?, ?, ?, ?)", row)
 
+    def make_loss_final(self, id: int, ts: int, tokens: Iterable[Token]) -> None:
+        """Record that a new row has taken the key of the one that lost these tokens at `ts`."""
+        query = "UPDATE losses SET id = -id WHERE role = ? AND token = ? AND ts = ? AND id = ?"
+        self._database.executemany(query, [(int(role), token, ts, id) for role, token in tokens])
+
     def add_ties(self, id: int, tokens: Iterable[bytes]) -> None:
         """Tie a row to all other rows with one of these tokens."""
         for token in tokens:

@@ -22,9 +22,9 @@ from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo import moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
-from bkctl.history.undo.constraints import Constraints, Reference
+from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
-from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_DELETED, Author, Decision, Row, RowHistory
+from bkctl.history.undo.decide import ROW_DELETED, Author, Decision, Row, RowHistory
 from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
 from bkctl.history.undo.index_entries import IndexEntries
 from bkctl.history.undo.live_table import LiveTables
@@ -191,7 +191,7 @@ class _Planner:
         # Like ON UPDATE columns, generated ones change with other columns, and cause no conflict.
         row = RowHistory(writes.sql.automatic.union(writes.sql.generated))
         may_replace = constraints.has_unique_index and not self._history.is_net
-        is_exchanged = False
+        is_exchanged, last_loss = False, (0, set[Token]())
         for each in own:
             write = each.write
             if each.is_lock:
@@ -206,6 +206,9 @@ class _Planner:
             ):
                 excluded = name if is_selected and not is_reverted else ""
                 dependencies.add_losses(id, write, lost, excluded)
+                last_loss = write.ts, lost
+            elif write.author == Author.OTHER and write.before is None and write.after:
+                dependencies.make_loss_final(id, *last_loss)
             ties = [name.encode() + token for token in each.ties]
             if is_selected and is_reverted:
                 dependencies.add_ties(id, ties)
@@ -271,7 +274,7 @@ class _Planner:
             changed = range(len(sql.columns))
             columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
             if decision.is_settled:
-                reason = INSERTED_AGAIN if current else ROW_DELETED
+                reason = ROW_DELETED
             columns = sorted({*columns, *decision.conflicting})
             self._add_conflict(outcome, verdict.blocked or reason, columns, is_overwritten=False)
             return

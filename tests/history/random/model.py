@@ -2,8 +2,7 @@
 
 This model knows a row only by its key, so it applies to the histories that are `is_plain`.
 
-- A time range is reverted as one net change. A row that is deleted or inserted as it was before is
-  no conflict.
+- A time range is reverted as one net change. An inserted row that is gone is no conflict.
 - A column conflicts if a later transaction changed it, or if one locked the row, wrote it without
   a change, or deleted it. The other changed columns are reverted.
 - An ON UPDATE CURRENT_TIMESTAMP column that was written later keeps its value without a conflict.
@@ -66,6 +65,8 @@ def is_plain(table: Table, history: Sequence[Writes], accident: range, race: Wri
             old, new = (set(enumerate(row or ())) for row in (rows.get(handle), after))
             own_lost |= old - new
             own_gained |= new - old
+            if old and new and any(table.columns[n].is_key for n, _ in old - new):
+                return False
             replaced[handle] += number in accident and not (old and new)
         kinds = {(handle in rows, bool(after)) for handle, after in writes.items()}
         can_move = table.key or table.options
@@ -93,7 +94,7 @@ def undo(
     result = Undo()
     for handle in sorted(old.keys() | new.keys()):
         before, after, now = old.get(handle), new.get(handle), seen.get(handle)
-        if before == after or (before == now and None in (before, after)):
+        if before == after or before is now is None:
             continue
         later = [writes[handle] for writes in history[accident.stop :] if handle in writes]
         wanted, columns = _revert(table, before, [after, *later], overwrite)
@@ -136,7 +137,7 @@ def _after_race(
     if live == seen:
         return False, wanted
     if seen is None or live is None or wanted is None:
-        return live != wanted, wanted
+        return live is not None or wanted is not None, wanted
     columns = _different(seen, wanted, frozenset(range(len(seen))))
     essential = frozenset(n for n in columns if not table.columns[n].is_automatic) or columns
     if _different(seen, live, essential):

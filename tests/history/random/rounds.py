@@ -85,8 +85,13 @@ class Round:
             database.undo(selection, self._overwrite, lambda: None)
         rows = {table: Counter(database.rows(table)) for table in self._histories}
         repeated = database.undo(selection, self._overwrite, lambda: None)
-        assert not any(each[action] for each in repeated["tables"] for action in _ACTIONS), repeated
         for table, expected in rows.items():
+            own = [each for each in repeated["tables"] if each["table"] == table.full_name]
+            written = [each[action] for each in own for action in _ACTIONS]
+            # With --overwrite, a row whose key several rows have had can be put back once more.
+            assert self._overwrite or not any(written), self._describe(
+                table, f"a repeated undo wrote {own}"
+            )
             self._compare(table, "a repeated undo", Counter(database.rows(table)), expected)
         return self.counts
 

@@ -155,6 +155,14 @@ def test_child_does_not_return_without_its_parent(world):
     assert world.table("child") == [(2, 2, 0)]
 
 
+@pytest.mark.parametrize("row", ["(1, 71, 0)", "(1, 99, 0)"])
+def test_child_does_not_return_under_a_new_parent_with_the_same_key(world, row):
+    world.commit("INSERT INTO child VALUES (1, 1, 0)")
+    accident = world.commit("DELETE FROM p WHERE id = 1")
+    world.commit(f"INSERT INTO p VALUES {row}")
+    assert (world.undo(accident).total("conflicts"), world.table("child")) == (2, [])
+
+
 def test_children_stay_with_parents_that_may_have_moved(world):
     world.commit("INSERT INTO child VALUES (1, 3, 0)")
     accident = world.commit(*SHIFT, "UPDATE p SET name = name + 10")

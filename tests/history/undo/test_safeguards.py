@@ -19,7 +19,7 @@ from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, PRIMARY
 from bkctl.tidb.values import decode_column as kinds
-from tests.history.undo.world import MemoryHistory
+from tests.history.undo.world import MARK_KEY, MemoryHistory
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 
@@ -42,7 +42,7 @@ def row(*numbers):
     return made.row_v2({id: signed(each).row for id, each in enumerate(numbers, 1)})
 
 
-def planned(info, writes):
+def planned(info, writes, undos=()):
     """Plan the undo of TXN. `writes` has the rows of each handle by transaction."""
     versions = {
         made.row_key(info.id, made.number(handle)): [
@@ -50,6 +50,7 @@ def planned(info, writes):
         ]
         for handle, own in writes.items()
     }
+    versions[MARK_KEY] = [Version(txn + 1, txn, None, is_lock=True) for txn in undos]
     plan = Plan(sqlite3.connect(":memory:"))
     history = MemoryHistory([info], versions, TXN, 99)
     plan_undo(history, None, UndoRequest(frozenset({TXN}), 99), plan)
@@ -95,7 +96,7 @@ def test_row_id_with_former_shard_bits_is_replaced(bits, inserted):
     deleted = {SHARDED: {1: row(1), TXN: None}}
     (step,) = planned(info, deleted).steps()
     assert step.statement.endswith(f"(1, {inserted})")
-    again = planned(info, deleted | {SHARDED - 2**63: {20: row(1)}})
+    again = planned(info, deleted | {SHARDED - 2**63: {20: row(1)}}, undos=[20])
     assert (list(again.steps()), again.total("already_reverted")) == ([], 1)
 
 
