@@ -255,7 +255,9 @@ class BkctlCommand(TyperCommand):
 
     def _check_and_invoke(self, ctx: Any) -> Any:
         check_repeated_options(self, ctx.meta["bkctl.args"])
-        explain_point("--at", ctx.params.get("at"))
+        if (at := ctx.params.get("at")) is not None:
+            explain_point("--at", at)
+            ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -44,10 +44,11 @@ def test_get_reads_exactly_that_time(sample_chain: Path, log: Path, after: int, 
     assert (outcome.code, outcome.stdout) == (0 if value else 1, value), outcome.stderr
 
 
-def test_printed_time_of_the_checkpoint_includes_its_commits(sample_chain: Path, log: Path) -> None:
+def test_printed_time_is_the_start_of_its_millisecond(sample_chain: Path, log: Path) -> None:
     printed = format_ts(END_TS + 40).partition(",")[0]
     source = ("--storage", sample_chain, "--log", log, "--at", printed)
-    assert bkctl("get", NEW.hex(), *source, "--value-only").stdout == "new"
+    outcome = bkctl("get", NEW.hex(), *source, "--value-only")
+    assert (outcome.stdout, "start of that millisecond" in outcome.stderr) == ("", True)
 
 
 def test_restore_and_update(own_chain: Path, log: Path, tmp_path: Path) -> None:
