@@ -130,7 +130,7 @@ class LogBackup:
         bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
         check = self.damage_check()
         try:
-            # A part that a salvage passes over still shows that the task observes these keys.
+            # A skipped part still shows that the task observes these keys.
             listed = self._index.select(*astuple(bounds), is_write=True)
             return next(chain(self._writes(check, bounds), listed), None) is not None
         except DamagedBackupError:

@@ -1,4 +1,4 @@
-"""Decide whether a read of a br log backup lacks commits, and record what a salvage passes over."""
+"""Decide whether a read of a br log backup lacks commits, and record what is skipped."""
 
 from __future__ import annotations
 
@@ -270,7 +270,7 @@ class _SpareValues:
 
 
 class LogSalvage:
-    """The damage that reads have passed over. `warnings` name damage without known keys.
+    """The damage that reads have skipped. `warnings` name damage without known keys.
 
     `has_spare_values` says whether a long value came from a file that no metadata lists.
     """

@@ -414,7 +414,7 @@ class GapFinder:
         base, cluster = self._base, self._cluster
         self._ahead = self._log
         if ts > self._log.end_ts:
-            # A part that is passed over would look like rows that were never logged.
+            # A skipped part would look like rows that were never logged.
             self._ahead = replace(self._log, log=self._log.log.strict(), end_ts=ts)
         self._events = TableEvents(self._ahead, base.records, base.tables)
         observed = None if cluster is None else cluster.observed

@@ -213,7 +213,7 @@ class _Judge:
         self._overwritten_until, self._first_ts = 0, MAX_TS
 
     def add(self, ts: int, counts: Counter[int]) -> bool:
-        """Take in a commit, and return whether index entries prove its inserts."""
+        """Record a commit, and return whether index entries prove its inserts."""
         inserts, unknown = counts[_INSERT], counts[_UNKNOWN_DELETE]
         indexes = self._indexes[max(bisect_right(self._times, ts) - 1, 0)] if inserts else []
         growth = inserts - counts[_DELETE] - unknown

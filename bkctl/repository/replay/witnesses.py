@@ -65,7 +65,7 @@ def later_backup(
 ) -> Witness | None:
     """Return the first backup after the end of `log`, or else the last one after the base.
 
-    The result of the command does not come from that backup, so `warn` is told if it is unreadable.
+    The result of the command does not come from that backup, so an unreadable one is a warning.
     """
     catalog = read_catalog(storage)
     later = sorted(
