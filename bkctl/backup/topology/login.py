@@ -38,6 +38,7 @@ class Login(Struct, frozen=True):
     - `known_hosts`: the file of trusted host keys, or None for OpenSSH's default files.
     - `accepts_new_hosts`: whether the key of an unknown host is trusted and recorded.
     - `program`: the path of bkctl on the hosts, or None to search the usual places.
+    - `may_install`: whether bkctl may be copied to a host that does not have this version.
     """
 
     user: str
@@ -45,6 +46,7 @@ class Login(Struct, frozen=True):
     known_hosts: Path | None = None
     accepts_new_hosts: bool = False
     program: str | None = None
+    may_install: bool = True
 
     @property
     def known_hosts_file(self) -> Path:

@@ -46,8 +46,8 @@ class TopologyOptions(OptionGroup, frozen=True):
             metavar="NAME|FILE",
             help=(
                 "Read all stores of a TiUP cluster on their own hosts, over SSH. Specify the "
-                "cluster's name from tiup cluster list, its meta.yaml, or its topology file. Each "
-                "host needs the same version of bkctl."
+                "cluster's name from tiup cluster list, its meta.yaml, or its topology file. "
+                "bkctl copies itself to each host that does not have this version."
             ),
         ),
     ] = None
@@ -94,11 +94,19 @@ class TopologyOptions(OptionGroup, frozen=True):
             "--remote-bkctl",
             metavar="PATH",
             help=(
-                "Path of the bkctl program on the stores' hosts. Default: search PATH, "
-                "/opt/bkctl/bin, ~/.local/bin and the directory that it has on this machine."
+                "Path of the bkctl program on the stores' hosts; nothing is copied then. Default: "
+                "search PATH, /opt/bkctl/bin, ~/.local/bin and the directory that it has on this "
+                "machine."
             ),
         ),
     ] = None
+    no_remote_install: Annotated[
+        bool,
+        option(
+            "--no-remote-install",
+            help="Do not copy bkctl to the stores' hosts. Each host must have this version.",
+        ),
+    ] = False
 
     def cluster(
         self, jobs: int | None = None, work_dir: Path | None = None, /, **conflicting: object
@@ -129,6 +137,7 @@ class TopologyOptions(OptionGroup, frozen=True):
             self.ssh_known_hosts,
             self.ssh_accept_new,
             self.remote_bkctl,
+            may_install=not self.no_remote_install and self.remote_bkctl is None,
         )
         return RemoteCluster(topology, login, jobs, work_dir)
 
