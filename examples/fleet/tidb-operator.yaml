@@ -40,7 +40,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.8.0
+              image: registry.example.com/bkctl:0.9.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -93,7 +93,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.8.0
+              image: registry.example.com/bkctl:0.9.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -146,7 +146,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.8.0
+              image: registry.example.com/bkctl:0.9.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:

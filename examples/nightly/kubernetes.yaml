@@ -70,7 +70,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.8.0
+              image: registry.example.com/bkctl:0.9.0
               command: ["/usr/local/bin/bkctl-nightly.sh"]
               env:
                 - name: BKCTL_CONFIG
