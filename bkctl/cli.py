@@ -62,8 +62,9 @@ command line overrides environment variables, which override the file.
 Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input, nothing
 was started; 3 some key ranges failed; 4 some key ranges failed, all because of
 transaction locks; 5 a backup is corrupt, or doctor found damage; 6 another run
-holds the repository lock; 7 backup finalized, but some Regions had no Raft
-quorum; 8 finished, but corruption left some keys lost or uncertain;
+holds the repository lock or writes the same export; 7 finished, but some
+Regions had no Raft quorum; 8 finished, but some keys, rows or tables are
+missing, uncertain or left alone, and are listed;
 129/130/143 interrupted.
 """
 
