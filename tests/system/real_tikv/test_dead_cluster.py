@@ -60,8 +60,8 @@ def test_locks_fail_the_backup_with_no_resolve_locks(stores, tmp_path):
     some(
         ("README.md", "The cluster is dead", "last"),
         soak=(
-            ("docs/operations.md", "The cluster has died", "last"),
-            ("docs/operations.md", "A store has died", "rescued"),
+            ("docs/rescue.md", "Save the data", "last"),
+            ("docs/rescue.md", "Only one store remains", "rescued"),
         ),
     ),
 )
