@@ -15,7 +15,7 @@ from tests.system.compatibility.make import FOLDER
 Pairs = dict[str, str]
 RELEASES = sorted(path.name.removesuffix(".tar.zst") for path in FOLDER.glob("*.tar.zst"))
 # A release that changed no stored format shares the archive of an earlier one.
-SAME_FORMATS = {"d588f2a": "e39df27"}
+SAME_FORMATS = {"d588f2a": "e39df27", "58a6eb0": "e39df27"}
 
 
 class Stored:
