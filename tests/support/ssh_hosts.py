@@ -20,27 +20,28 @@ USER = "tidb"
 
 class _Server(asyncssh.SSHServer):
     def __init__(self, allows_forwarding):
-        self._allows_forwarding = allows_forwarding
+        self._allows_local = allows_forwarding in (True, "local")
+        self._allows_remote = allows_forwarding in (True, "remote")
 
     def connection_requested(self, dest_host, dest_port, orig_host, orig_port):
-        return self._allows_forwarding and dest_host == "127.0.0.1"
+        return self._allows_local and dest_host == "127.0.0.1"
 
     def server_requested(self, listen_host, listen_port):
-        return self._allows_forwarding and listen_host == "127.0.0.1"
+        return self._allows_remote and listen_host == "127.0.0.1"
 
 
 class SshHosts:
     """A context manager that keeps TiUP's files for the cluster `prod` under `home`.
 
     Commands find bkctl at `program`. `commands` lists what the hosts have run, and
-    `processes` has the last process of each host by SSH port.
+    `processes` has the last process of each host by SSH port. `shell` is the login shell.
     """
 
     def __init__(self, home: Path) -> None:
         self.home = home
         self.cluster_dir = home / ".tiup" / "storage" / "cluster" / "clusters" / "prod"
         self.program = home / "host-bin" / "bkctl"
-        self.commands, self.processes = [], {}
+        self.commands, self.processes, self.shell = [], {}, "/bin/sh"
         self._servers, self._instances = [], []
         self._key = asyncssh.generate_private_key("ssh-ed25519")
         (self.cluster_dir / "ssh").mkdir(parents=True)
@@ -63,7 +64,7 @@ class SshHosts:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
-    def add(self, stores: Sequence[Path], *, allows_forwarding: bool = True) -> int:
+    def add(self, stores: Sequence[Path], *, allows_forwarding: bool | str = True) -> int:
         """Start a host with these stores, add it to meta.yaml, and return its SSH port."""
 
         async def listen():
@@ -112,8 +113,8 @@ class SshHosts:
             "HOME": str(self.home),
         }
         pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_shell(
-            session.command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment
+        process = await asyncio.create_subprocess_exec(
+            self.shell, "-c", session.command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment
         )
         self.processes[session.get_extra_info("sockname")[1]] = process
         session.stdout.write(b"Welcome to this host")

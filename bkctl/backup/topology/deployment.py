@@ -21,17 +21,17 @@ from msgspec import DecodeError, Struct, json
 
 from bkctl import __version__
 from bkctl.backup.dask.scheduler import import_dask
-from bkctl.backup.topology import protocol
 from bkctl.backup.topology.credentials import create_credentials, dask_security
-from bkctl.backup.topology.login import INSTALL_DIR
+from bkctl.backup.topology.host_functions import FUNCTIONS
+from bkctl.backup.topology.host_shell import EXIT_SECONDS, REPLY_SECONDS, HostShell
+from bkctl.backup.topology.installation import Installer, Plan
 from bkctl.backup.topology.protocol import LOOPBACK, Credentials, Greeting, WorkerSettings
 from bkctl.backup.topology.ssh import HostDownError, SshClient
 from bkctl.backup.topology.topology_file import Host
+from bkctl.backup.topology.tunnels import check_tunnels
 from bkctl.errors import BkctlError, UsageError
 from bkctl.storage.relay import RELAY_VARIABLE, RelayServer
 
-_REPLY_SECONDS = 120.0
-_EXIT_SECONDS = 20.0
 _PACKAGES = {
     "distributed": "distributed",
     "pyarrow": "pyarrow",
@@ -48,6 +48,7 @@ class DeploymentRequest(Struct, frozen=True):
     - `resources`: returns the Dask resources of a host's worker, given the host and its core count.
     - `environment`: environment variables for the workers.
     - `relay`: the server through which the workers can reach directories on this machine.
+    - `inform`: called with a message when bkctl is copied to a host.
     """
 
     hosts: Sequence[Host]
@@ -57,6 +58,7 @@ class DeploymentRequest(Struct, frozen=True):
     environment: Mapping[str, str]
     work_dir: Path | None
     relay: RelayServer
+    inform: Callable[[str], None] = lambda message: None
 
 
 class Deployment(Struct, frozen=True):
@@ -68,17 +70,16 @@ class Deployment(Struct, frozen=True):
 
 
 class _Session:
-    """The SSH session with one host. `failure` is set if the host cannot take part."""
+    """The SSH connection to one host. `failure` is set if the host cannot take part."""
 
     greeting: Greeting
     connection: asyncssh.SSHClientConnection | None = None
-    process: asyncssh.SSHClientProcess[str] | None = None
+    shell: HostShell | None = None
     failure: BkctlError | None = None
+    _plan: Plan | None = None
 
     def __init__(self, host: Host, request: DeploymentRequest) -> None:
         self.host, self._request = host, request
-        self._last_error_line = ""
-        self._tasks: list[asyncio.Task[None]] = []
 
     @contextlib.contextmanager
     def _recording_failure(self) -> Iterator[None]:
@@ -87,116 +88,109 @@ class _Session:
         except BkctlError as e:
             self.failure = e
         except asyncio.TimeoutError:
-            self.failure = HostDownError(f"bkctl does not start within {_REPLY_SECONDS:.0f} s")
+            self.failure = HostDownError(f"SSH does not answer within {REPLY_SECONDS:.0f} s")
         except (OSError, asyncssh.Error) as e:
             self.failure = HostDownError(f"the SSH session failed: {e}")
 
-    async def check(self) -> None:
-        """Log in, and check that the host has this bkctl version with the required libraries."""
-        request = self._request
+    async def check(self, installer: Installer) -> None:
+        """Log in, and check that the host allows tunnels, and has or can get this bkctl version."""
+        login = self._request.ssh.login
         with self._recording_failure():
-            self.connection = await request.ssh.connect(self.host)
-            command = request.ssh.login.worker_command(request.required_modules)
-            self.process = await self.connection.create_process(command, errors="replace")
-            self._tasks = [
-                asyncio.ensure_future(each) for each in (self._read_errors(), self._beat())
-            ]
-            self.greeting = self._parse_greeting(await self._reply())
-
-    def _parse_greeting(self, reply: str) -> Greeting:
-        if reply.startswith(protocol.NOT_FOUND):
-            raise UsageError(self._describe_missing(reply.removeprefix(protocol.NOT_FOUND)))
-        try:
-            greeting = json.decode(reply, type=Greeting)
-        except DecodeError:
-            raise UsageError(self._describe_missing("another build of bkctl")) from None
-        if greeting.missing_modules:
-            packages = [_PACKAGES.get(name, name) for name in greeting.missing_modules]
-            install = shlex.join([greeting.python, "-m", "pip", "install", *packages])
-            raise UsageError(
-                f"host {self.host}: bkctl there is missing a required library. Run there: {install}"
+            self.connection = await self._request.ssh.connect(self.host)
+            await asyncio.wait_for(
+                check_tunnels(self.connection, self.host, login.user), REPLY_SECONDS
             )
-        return greeting
+            if not (lack := await self._start_installed()):
+                return
+            if not login.may_install:
+                option = "--no-remote-install" if login.program is None else "--remote-bkctl"
+                raise UsageError(
+                    f"host {self.host}: {lack}. Install it there, with the single file or pip "
+                    f"install, or omit {option} to have bkctl copied there"
+                )
+            self._plan = await installer.plan(self.host, await self._open_shell(), lack)
 
-    def _describe_missing(self, other_version: str) -> str:
-        places = ", ".join(self._request.ssh.login.programs)
-        found = f"it has {other_version[:200]}" if other_version else f"tried: {places}"
-        return (
-            f"host {self.host}: bkctl {__version__} is not installed ({found}). Copy this "
-            f"version's source directory to the host, and run there as root: python3 -m venv "
-            f"{INSTALL_DIR} && {INSTALL_DIR}/bin/pip install '.[topology,export,s3,azure]'. If it "
-            "is installed elsewhere, specify --remote-bkctl"
-        )
+    async def install(self, installer: Installer) -> None:
+        """Start a copy of bkctl on a checked host that has no usable installation."""
+        if self._plan is None or self.shell is None:
+            return
+        with self._recording_failure():
+            await installer.install(self.host, self.shell, self._plan)
+            if lack := await self._greet("start_copy"):
+                raise UsageError(
+                    f"host {self.host}: the single file {self._plan.file.path} is not usable, "
+                    f"because {lack}. Build it again with make rescue"
+                )
+
+    async def _start_installed(self) -> str:
+        """Start the first usable bkctl that is installed. Return what the host lacks, or ""."""
+        programs, lack = self._request.ssh.login.programs, ""
+        found = f"tried: {', '.join(programs)}"
+        while programs:
+            shell = await self._open_shell()
+            reply = await shell.call("find_installed", __version__, *programs)
+            skipped, _, other = reply.partition("|")
+            found = f"it has {other[:200]}" if other else found
+            programs = programs[int(skipped) :] if skipped.isdecimal() else ()
+            if programs:
+                if not (problem := await self._greet("start_installed", programs[0])):
+                    return ""
+                programs, lack = programs[1:], lack or problem
+                await self._close_shell()
+        return lack or f"bkctl {__version__} is not installed ({found})"
+
+    async def _greet(self, *call: str) -> str:
+        """Replace the shell with bkctl. Return why that bkctl cannot be used, or ""."""
+        assert self.shell is not None
+        reply = await self.shell.call(*call, *self._request.required_modules)
+        try:
+            self.greeting = json.decode(reply, type=Greeting)
+        except DecodeError:
+            return f"it has another build of bkctl {__version__}"
+        packages = [_PACKAGES.get(name, name) for name in self.greeting.missing_modules]
+        if not packages:
+            return ""
+        install = shlex.join([self.greeting.python, "-m", "pip", "install", *packages])
+        return f"bkctl there is missing a required library (to add it, run there: {install})"
+
+    async def _open_shell(self) -> HostShell:
+        assert self.connection is not None
+        if self.shell is None:
+            opening = HostShell.open(self.connection, FUNCTIONS)
+            self.shell = await asyncio.wait_for(opening, REPLY_SECONDS)
+        return self.shell
+
+    async def _close_shell(self) -> None:
+        if self.shell is not None:
+            await self.shell.close()
+        self.shell = None
 
     async def start_worker(self, scheduler_port: int, credentials: Credentials) -> None:
         """Open the tunnels, and have the host start its Dask worker."""
-        request, connection, process = self._request, self.connection, self.process
+        request, connection, shell = self._request, self.connection, self.shell
         assert connection is not None
-        assert process is not None
+        assert shell is not None
         with self._recording_failure():
-            relay_port = await self._forward_from_host(connection, request.relay.port)
+            relay = await connection.forward_remote_port(LOOPBACK, 0, LOOPBACK, request.relay.port)
+            scheduler = await connection.forward_remote_port(LOOPBACK, 0, LOOPBACK, scheduler_port)
             contact = await connection.forward_local_port(LOOPBACK, 0, LOOPBACK, self.greeting.port)
             settings = WorkerSettings(
                 str(self.host),
                 credentials,
-                await self._forward_from_host(connection, scheduler_port),
+                scheduler.get_port(),
                 contact.get_port(),
                 request.resources(self.host, self.greeting.cores),
-                {**request.environment, RELAY_VARIABLE: request.relay.access_at(relay_port)},
+                {**request.environment, RELAY_VARIABLE: request.relay.access_at(relay.get_port())},
                 None if request.work_dir is None else str(request.work_dir),
             )
-            process.stdin.write(json.encode(settings).decode() + "\n")
-            await self._reply()
-
-    async def _forward_from_host(self, connection: asyncssh.SSHClientConnection, port: int) -> int:
-        """Return a loopback port on the host that leads to this machine's loopback `port`."""
-        try:
-            listener = await connection.forward_remote_port(LOOPBACK, 0, LOOPBACK, port)
-        except asyncssh.ChannelListenError:
-            raise UsageError(
-                f"host {self.host}: its SSH server refuses port forwarding. Set AllowTcpForwarding "
-                f"yes for user {self._request.ssh.login.user} in its sshd_config, or use "
-                "bkctl backup --part on each host"
-            ) from None
-        return listener.get_port()
-
-    async def _reply(self) -> str:
-        return await asyncio.wait_for(self._read_reply(), _REPLY_SECONDS)
-
-    async def _read_reply(self) -> str:
-        assert self.process is not None
-        while line := await self.process.stdout.readline():
-            if line.startswith(protocol.PREFIX):
-                return line.removeprefix(protocol.PREFIX).strip()
-        await self._tasks[0]
-        raise HostDownError(
-            f"bkctl exited there before its worker started: {self._last_error_line or 'no message'}"
-        )
-
-    async def _read_errors(self) -> None:
-        assert self.process is not None
-        with contextlib.suppress(OSError, asyncssh.Error):
-            while line := await self.process.stderr.readline():
-                self._last_error_line = line.strip()[:300] or self._last_error_line
-
-    async def _beat(self) -> None:
-        assert self.process is not None
-        with contextlib.suppress(OSError, asyncssh.Error):
-            while True:
-                await asyncio.sleep(protocol.HEARTBEAT_SECONDS)
-                self.process.stdin.write("\n")
+            await shell.ask_worker(json.encode(settings))
 
     async def close(self) -> None:
         """Tell the worker to exit, wait for it, and close the connection with its tunnels."""
-        if self.process is not None:
-            with contextlib.suppress(OSError, asyncssh.Error, asyncio.TimeoutError):
-                self.process.stdin.write_eof()
-                await asyncio.wait_for(self.process.wait_closed(), _EXIT_SECONDS)
-        for task in self._tasks:
-            task.cancel()
+        await self._close_shell()
         if self.connection is not None:
             self.connection.close()
-        self.process = self.connection = None
+        self.connection = None
 
 
 class _HostWorker(Process):
@@ -209,7 +203,8 @@ class _HostWorker(Process):
         parent.__init__(name=name)
         self._scheduler_port = int(scheduler.rpartition(":")[2])
         self._session, self._credentials = session, credentials
-        self.connection, self.proc = session.connection, session.process
+        assert session.shell is not None
+        self.connection, self.proc = session.connection, session.shell.process
 
     async def start(self) -> None:
         await self._session.start_worker(self._scheduler_port, self._credentials)
@@ -221,8 +216,9 @@ class _HostWorker(Process):
 def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
     """Start the scheduler and a worker on each host that is up, and stop them afterwards.
 
-    No worker starts before all hosts are checked. Raise UsageError, naming every affected host, if
-    any host is not trusted, refuses the login, or does not have this bkctl version.
+    Nothing is copied and no worker starts before all hosts are checked. Raise UsageError, naming
+    every affected host, if any host is not trusted, refuses the login or tunnels, or neither has
+    nor can get this bkctl version.
     """
     credentials = create_credentials()
     security = dask_security(credentials)
@@ -234,8 +230,7 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
     async def start() -> None:
         starting.extend(filter(None, [asyncio.current_task()]))
         cluster.scheduler.http_server.stop()  # Dask's HTTP server has no authentication
-        await asyncio.gather(*(session.check() for session in sessions))
-        _raise_setup_errors(sessions)
+        await _prepare(sessions, Installer(request.work_dir, request.inform))
         for session in sessions:
             if session.failure is None:
                 options = {"session": session, "credentials": credentials}
@@ -257,7 +252,15 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
         # The workers have ended, and the scheduler ends with this process at the latest. A tunnel
         # that is slow to close must not replace the outcome of the run.
         with contextlib.suppress(OSError, asyncio.TimeoutError):
-            cluster.close(timeout=_EXIT_SECONDS)
+            cluster.close(timeout=EXIT_SECONDS)
+
+
+async def _prepare(sessions: Sequence[_Session], installer: Installer) -> None:
+    """Check all hosts, and then copy bkctl to those that need it."""
+    await asyncio.gather(*(session.check(installer) for session in sessions))
+    _raise_setup_errors(sessions)
+    await asyncio.gather(*(session.install(installer) for session in sessions))
+    _raise_setup_errors(sessions)
 
 
 def _start_scheduler(security: Any) -> Any:

@@ -3,32 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl import __version__
-from bkctl.backup.topology import protocol
-
 INSTALL_DIR = "/opt/bkctl"
 """The virtual environment that the manual installs bkctl into."""
-
-# Arguments: the wanted version, the required modules, and then the programs to try.
-_START_WORKER = f"""\
-wanted="bkctl $1" modules=$2 other=
-shift 2
-for program do
-  case $program in "~/"*) program=$HOME${{program#"~"}};; esac
-  version=$("$program" --version 2>/dev/null </dev/null) || continue
-  case $version in "$wanted"|"$wanted "*) exec "$program" {protocol.COMMAND} $modules;; esac
-  other=${{other:-"$version at $program"}}
-done
-echo
-echo "{protocol.PREFIX}{protocol.NOT_FOUND}$other"
-"""
 
 
 class Login(Struct, frozen=True):
@@ -61,11 +42,3 @@ class Login(Struct, frozen=True):
         same_as_here = str(Path(sys.executable).with_name("bkctl"))
         usual = ("bkctl", f"{INSTALL_DIR}/bin/bkctl", "~/.local/bin/bkctl", same_as_here)
         return tuple(dict.fromkeys(usual))
-
-    def worker_command(self, required_modules: Sequence[str]) -> str:
-        """Return the shell command that finds this bkctl version on a host and starts its worker.
-
-        The command contains nothing from the topology file.
-        """
-        arguments = [__version__, " ".join(required_modules), *self.programs]
-        return "exec " + shlex.join(["sh", "-c", _START_WORKER, "bkctl", *arguments])

@@ -18,8 +18,6 @@ COMMAND = "__worker"
 """The hidden bkctl command that runs the temporary worker."""
 PREFIX = "bkctl-worker: "
 READY = "ready"
-NOT_FOUND = "not-found"
-"""The reply of a host without this bkctl version. The version that it has, if any, follows."""
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 120.0
