@@ -1,7 +1,9 @@
 # A nightly backup of a TiDB Operator cluster named "basic" with three TiKV pods.
 # There is one CronJob for each pod. They run the same command, and differ only in the pod's number.
-# Change the namespace, cluster name, image and bucket, and add a CronJob when you add a store.
-# The names are those of TiDB Operator 1.x. If spec.tikv.dataSubDir is set, append it to --db.
+# Change the namespace, cluster name, image and bucket. Add a CronJob for each pod that scale-out or
+# failover adds, and delete that of a pod that is gone. The names are those of TiDB Operator 1.x;
+# docs/per-store-backups.md has those of version 2.
+# If spec.tikv.dataSubDir is set, append it to --db.
 # Also mount any spec.tikv.storageVolumes at TiKV's paths. With TLS, add --ca, --cert and --key.
 # The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 apiVersion: batch/v1
@@ -19,6 +21,8 @@ spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
       activeDeadlineSeconds: 21600
+      # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
+      ttlSecondsAfterFinished: 600
       template:
         spec:
           restartPolicy: Never
@@ -72,6 +76,8 @@ spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
       activeDeadlineSeconds: 21600
+      # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
+      ttlSecondsAfterFinished: 600
       template:
         spec:
           restartPolicy: Never
@@ -125,6 +131,8 @@ spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
       activeDeadlineSeconds: 21600
+      # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
+      ttlSecondsAfterFinished: 600
       template:
         spec:
           restartPolicy: Never

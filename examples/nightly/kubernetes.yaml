@@ -1,5 +1,6 @@
 # A nightly backup of a TiKV store. The job mounts the store's data volume read-only.
 # The image contains bkctl and bkctl-nightly.sh. Change the namespace, volume claim and bucket names.
+# The names are those of TiDB Operator 1.x; docs/per-store-backups.md has those of version 2.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -38,13 +39,13 @@ spec:
   timeZone: Etc/UTC
   concurrencyPolicy: Forbid
   startingDeadlineSeconds: 3600
-  successfulJobsHistoryLimit: 3
-  failedJobsHistoryLimit: 7
   jobTemplate:
     spec:
       # A failed job is retried once. After that, the next night's job cleans up and takes the backup.
       backoffLimit: 1
       activeDeadlineSeconds: 21600
+      # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
+      ttlSecondsAfterFinished: 600
       template:
         metadata:
           labels:

@@ -209,8 +209,14 @@ def test_kubernetes_accepts_the_objects(version: str) -> None:
     ).validate
     objects = load_yaml(NIGHTLY / "kubernetes.yaml")
     assert [each["kind"] for each in objects] == ["Secret", "ConfigMap", "CronJob"]
-    for each in objects:
+    for each in objects + load_yaml(NIGHTLY.parent / "fleet" / "tidb-operator.yaml"):
         validate(each, version, strict=True)
+
+
+@pytest.mark.parametrize("file", ["nightly/kubernetes.yaml", "fleet/tidb-operator.yaml"])
+def test_finished_jobs_release_the_volume_claim(file: str) -> None:
+    jobs = [each for each in load_yaml(NIGHTLY.parent / file) if each["kind"] == "CronJob"]
+    assert {job["spec"]["jobTemplate"]["spec"]["ttlSecondsAfterFinished"] for job in jobs} == {600}
 
 
 def test_the_cronjobs_volumes_and_paths_are_consistent(tmp_path: Path) -> None:
