@@ -1,4 +1,4 @@
-"""Ask PD's HTTP API which stores have stopped sending heartbeats. Its gRPC API does not say.
+"""Ask PD's HTTP API which stores send no heartbeats, and which are being scaled in.
 
     GET <pd>/pd/api/v1/stores
     {"stores": [{"store": {"id": 1, "state_name": "Up"}, "status": {"leader_count": 7}}]}
@@ -24,11 +24,13 @@ class _Label(Struct):
 class _Store(Struct):
     id: int
     state_name: str
+    address: str = ""
     labels: tuple[_Label, ...] = ()
 
 
 class _Status(Struct):
     leader_count: int = 0
+    region_count: int = 0
 
 
 class _Entry(Struct):
@@ -45,10 +47,12 @@ class StoreStates(Struct, frozen=True):
 
     - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
     - `are_all_stopped`: whether no TiKV store sends heartbeats.
+    - `draining`: the addresses of the stores that are being scaled in and still have replicas.
     """
 
     leaderless: frozenset[int] = frozenset()
     are_all_stopped: bool = False
+    draining: frozenset[str] = frozenset()
 
 
 def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
@@ -74,6 +78,11 @@ def read_store_states(document: object) -> StoreStates:
             if each.store.state_name == "Down" or not each.status.leader_count
         ),
         are_all_stopped=bool(tikv) and len(silent) == len(tikv),
+        draining=frozenset(
+            each.store.address
+            for each in tikv
+            if each.store.state_name == "Offline" and each.status.region_count
+        ),
     )
 
 

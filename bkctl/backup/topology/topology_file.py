@@ -13,6 +13,7 @@ pkg/cluster/spec.
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import posixpath
 import re
@@ -27,17 +28,24 @@ from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
 
 _MAX_BYTES = 4 << 20
-_MAX_DEPTH = 32
-_MAX_ALIASES = 5000
-_HOST = re.compile(r"[A-Za-z0-9_:][A-Za-z0-9_.:-]{0,252}")
+_MAX_TEXT = 4096
+_HOST = re.compile(r"(?!-)([\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
+_TRUE = frozenset({"true", "yes", "y", "on"})
+_FALSE = frozenset({"false", "no", "n", "off", ""})
 _CLUSTER_NAME = re.compile(r"[\w-][\w.-]*", re.ASCII)
 
 
 class Instance(Struct, frozen=True):
-    """A TiKV instance: its service address, such as `10.0.1.1:20160`, and its data directory."""
+    """A TiKV instance: its service address, such as `10.0.1.1:20160`, and its data directory.
+
+    - `advertised_address`: the address under which PD knows the store.
+    - `is_offline`: whether the instance was scaled in, and TiUP has not pruned it yet.
+    """
 
     address: str
     data_dir: Path
+    advertised_address: str
+    is_offline: bool
 
 
 class Host(Struct, frozen=True):
@@ -86,8 +94,11 @@ def read_topology(argument: str) -> Topology:
     spec = _mapping(document["topology"], f"{path}: topology") if is_meta else document
     defaults = _Section(spec.get("global"), f"{path}: global")
     user = defaults.text("user") or _Section(document, str(path)).text("user") or "tidb"
+    uses_tls = defaults.flag("enable_tls")
+    # The certificate that TiUP issues to PD does not name its manage_host.
+    pd_key = "host" if uses_tls else "manage_host"
     pd = [
-        _address(server.host("manage_host"), server.port("client_port", 2379))
+        _address(server.host(pd_key), server.port("client_port", 2379))
         for server in _servers(spec, "pd_servers", path)
     ]
     return Topology(
@@ -95,7 +106,7 @@ def read_topology(argument: str) -> Topology:
         user,
         _hosts(spec, defaults, user, path),
         ",".join(pd) or None,
-        defaults.text("enable_tls").lower() in ("true", "yes", "on"),
+        uses_tls,
         path.parent if is_meta else None,
     )
 
@@ -103,6 +114,8 @@ def read_topology(argument: str) -> Topology:
 def _locate(argument: str) -> Path:
     if not argument:
         raise UsageError("--topology is empty; specify a TiUP cluster's name or its topology file")
+    if "\0" in argument:
+        raise UsageError("--topology contains a NUL character; specify a name or a path")
     path = Path(os.path.expanduser(argument))
     if os.path.exists(path / "meta.yaml"):
         return path / "meta.yaml"
@@ -120,52 +133,40 @@ def _locate(argument: str) -> Path:
 
 def _load(path: Path) -> object:
     try:
-        import yaml
+        from bkctl.backup.topology.bounded_yaml import InvalidYamlError, parse_yaml
     except ImportError:
         raise missing_library("--topology", "pyyaml>=6") from None
     try:
-        text = decode_text(read_small(path, _MAX_BYTES))
-        _check_complexity(text, path)
-        # Every scalar stays text, so that a user or directory named "no" or "010" is not converted.
-        return yaml.load(text, yaml.BaseLoader)
+        return parse_yaml(decode_text(read_small(path, _MAX_BYTES)))
     except OSError as e:
         raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --topology") from None
     except UnicodeDecodeError:
         raise UsageError(f"{path}: the topology file is not UTF-8 text") from None
-    except yaml.YAMLError as e:
-        reason = " ".join(str(e).split())[:300]
-        raise UsageError(f"{path}: the topology file is not valid YAML: {reason}") from None
-
-
-def _check_complexity(text: str, path: Path) -> None:
-    """Raise UsageError for a YAML document that would take too much time or memory to build."""
-    import yaml
-
-    depth = aliases = 0
-    for event in yaml.parse(text, yaml.BaseLoader):
-        depth += isinstance(event, yaml.CollectionStartEvent)
-        depth -= isinstance(event, yaml.CollectionEndEvent)
-        aliases += isinstance(event, yaml.AliasEvent)
-        if depth > _MAX_DEPTH or aliases > _MAX_ALIASES:
-            raise UsageError(
-                f"{path}: the topology file has more than {_MAX_DEPTH} levels of nesting or more "
-                f"than {_MAX_ALIASES} YAML aliases"
-            )
+    except InvalidYamlError as e:
+        raise UsageError(f"{path}: the topology file is not valid YAML: {e}") from None
 
 
 def _hosts(spec: dict[str, Any], defaults: _Section, user: str, path: Path) -> tuple[Host, ...]:
     by_host: dict[tuple[str, int], list[Instance]] = {}
+    directories: set[tuple[str, int, Path, bool]] = set()
     for server in _servers(spec, "tikv_servers", path):
         port = server.port("port", 20160)
-        instance = Instance(_address(server.host(), port), _data_dir(server, defaults, user, port))
-        ssh_port = server.port("ssh_port", defaults.port("ssh_port", 22))
-        on_host = by_host.setdefault((server.host("manage_host"), ssh_port), [])
-        if any(other.data_dir == instance.data_dir for other in on_host):
+        address = _address(server.host(), port)
+        instance = Instance(
+            address,
+            _data_dir(server, defaults, user, port),
+            server.text("advertise_addr") or address,
+            server.flag("offline"),
+        )
+        login = server.host("manage_host"), server.port("ssh_port", defaults.port("ssh_port", 22))
+        directory = *login, instance.data_dir, instance.is_offline
+        if directory in directories:
             raise UsageError(
                 f"{server.where}: another TiKV instance on this host has the same data directory, "
                 f"{instance.data_dir}; list each instance once"
             )
-        on_host.append(instance)
+        directories.add(directory)
+        by_host.setdefault(login, []).append(instance)
     if not by_host:
         raise UsageError(
             f"{path}: the topology lists no TiKV instances under tikv_servers; specify the "
@@ -197,24 +198,21 @@ def _servers(spec: dict[str, Any], role: str, path: Path) -> list[_Section]:
 
 
 def _mapping(value: object, where: str) -> dict[str, Any]:
-    """Return a YAML mapping, with the entries that its merge key (`<<: *anchor`) refers to."""
     if not isinstance(value, dict):
         raise UsageError(f"{where} must be a YAML mapping, with lines such as 'key: value'")
-    entries: dict[str, Any] = {}
-    pending: list[object] = [value]
-    seen: set[int] = set()
-    while pending:
-        current = pending.pop(0)
-        if isinstance(current, dict) and id(current) not in seen:
-            seen.add(id(current))
-            entries = current | entries
-            merged = current.get("<<", [])
-            pending[:0] = merged if isinstance(merged, list) else [merged]
-    return entries
+    return value
 
 
 def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _is_host(name: str) -> bool:
+    try:
+        ipaddress.IPv6Address(name)
+    except ValueError:
+        return len(name) <= 253 and _HOST.fullmatch(name) is not None
+    return "%" not in name
 
 
 class _Section:
@@ -227,9 +225,16 @@ class _Section:
     def text(self, key: str) -> str:
         """Return the value of `key`, or "" if it is not set."""
         value = self._entries.get(key, "")
-        if not isinstance(value, str) or not value.strip().isprintable():
+        if not isinstance(value, str) or len(value) > _MAX_TEXT or not value.strip().isprintable():
             raise UsageError(f"{self.where}: {key} must be one line of text")
-        return "" if value in ("~", "null") else value.strip()
+        return value.strip()
+
+    def flag(self, key: str) -> bool:
+        """Return the Boolean in `key`, or False if it is not set."""
+        text = self.text(key)
+        if text.lower() not in _TRUE | _FALSE:
+            raise UsageError(f"{self.where}: {key} must be true or false, not {text[:40]!a}")
+        return text.lower() in _TRUE
 
     def port(self, key: str, default: int) -> int:
         """Return the TCP port in `key`, or `default` if it is not set."""
@@ -241,6 +246,9 @@ class _Section:
     def host(self, preferred_key: str = "host") -> str:
         """Return the host name in `preferred_key`, or in `host` if that key is not set."""
         name = (self.text(preferred_key) or self.text("host")).strip("[]")
-        if not _HOST.fullmatch(name):
-            raise UsageError(f"{self.where}: host {name[:80]!a} is not a host name or IP address")
+        if not _is_host(name):
+            raise UsageError(
+                f"{self.where}: host {name[:80]!a} is not a host name or IP address; write one "
+                "without a port or user"
+            )
         return name

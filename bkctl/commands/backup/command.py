@@ -110,6 +110,8 @@ def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteSt
     cluster = executors.hosts.cluster(
         options.jobs,
         access.work_dir,
+        options.pd,
+        options.tls,
         db=options.paths,
         wal_dir=access.wal_dir,
         raft_dir=access.raft_dir,

@@ -138,6 +138,8 @@ def ranges(
     remote = hosts.cluster(
         None,
         access.work_dir,
+        pd,
+        tls,
         db=db,
         wal_dir=access.wal_dir,
         raft_dir=access.raft_dir,

@@ -18,6 +18,7 @@ from bkctl.ui.terminal import log
 if TYPE_CHECKING:
     from bkctl.backup.dispatch.executor import Executor
     from bkctl.backup.topology.executor import RemoteCluster
+    from bkctl.backup.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
 
 _INSTEAD = {
@@ -48,6 +49,17 @@ class TopologyOptions(OptionGroup, frozen=True):
                 "Read all stores of a TiUP cluster on their own hosts, over SSH. Specify the "
                 "cluster's name from tiup cluster list, its meta.yaml, or its topology file. "
                 "bkctl copies itself to each host that does not have this version."
+            ),
+        ),
+    ] = None
+    exclude_host: Annotated[
+        list[str] | None,
+        option(
+            "--exclude-host",
+            metavar="HOST[:PORT]",
+            help=(
+                "Do not log in to this host of the topology, or with TiKV's port, skip only that "
+                "instance. Can be repeated. Every Region still needs a quorum on the other stores."
             ),
         ),
     ] = None
@@ -109,11 +121,18 @@ class TopologyOptions(OptionGroup, frozen=True):
     ] = False
 
     def cluster(
-        self, jobs: int | None = None, work_dir: Path | None = None, /, **conflicting: object
+        self,
+        jobs: int | None,
+        work_dir: Path | None,
+        pd: str | None,
+        tls: TlsOptions,
+        /,
+        **conflicting: object,
     ) -> RemoteCluster | None:
         """Read the topology and return the cluster, or return None without --topology.
 
         `jobs` and `work_dir` are the values of --jobs and --work-dir, which apply on the hosts.
+        `pd` and `tls` are the values of --pd and the TLS options.
         `conflicting` has the values of options that cannot be used with --topology, by name. Raise
         UsageError if one of them is set, or if the topology is invalid.
         """
@@ -128,9 +147,16 @@ class TopologyOptions(OptionGroup, frozen=True):
                 )
         from bkctl.backup.topology.executor import RemoteCluster
         from bkctl.backup.topology.login import Login
+        from bkctl.backup.topology.selection import select_instances
         from bkctl.backup.topology.topology_file import read_topology
 
-        topology = read_topology(self.topology)
+        listed = read_topology(self.topology)
+        topology = select_instances(
+            listed,
+            self.exclude_host or (),
+            lambda: _draining_stores(listed, pd, tls),
+            lambda message: log.info("store_skipped", message),
+        )
         login = Login(
             self.ssh_user or topology.user,
             self.ssh_key or topology.tiup_file("ssh/id_rsa"),
@@ -153,16 +179,12 @@ def pd_of_topology(
     from bkctl.regions.safe_point import fetch_gc_safe_point
 
     topology = cluster.topology
+    tls = _with_tiup_certificates(topology, tls)
     if topology.uses_tls and tls == TlsOptions():
-        ca, cert, key = (
-            topology.tiup_file(f"tls/{name}") for name in ("ca.crt", "client.crt", "client.pem")
+        raise UsageError(
+            f"{topology.path}: the cluster uses TLS. Pass its name from tiup cluster list to "
+            "--topology to use TiUP's certificates, or specify --ca, --cert and --key"
         )
-        if ca is None:
-            raise UsageError(
-                f"{topology.path}: the cluster uses TLS. Pass its name from tiup cluster list to "
-                "--topology to use TiUP's certificates, or specify --ca, --cert and --key"
-            )
-        tls = structs.replace(tls, ca=ca, cert=cert, key=key)
     if pd is not None or topology.pd is None:
         return pd, tls
     settings = tls.make()
@@ -175,6 +197,26 @@ def pd_of_topology(
         )
         return None, tls
     return topology.pd, tls
+
+
+def _with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
+    """Return `tls`, or the certificates that TiUP keeps for the cluster if no TLS option is set."""
+    ca, cert, key = (
+        topology.tiup_file(f"tls/{name}") for name in ("ca.crt", "client.crt", "client.pem")
+    )
+    if not topology.uses_tls or tls != TlsOptions() or ca is None:
+        return tls
+    return structs.replace(tls, ca=ca, cert=cert, key=key)
+
+
+def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> frozenset[str]:
+    """Return the addresses of the scaled-in stores that still have replicas, if PD tells them."""
+    from bkctl.tikv.store_states import fetch_store_states
+
+    urls = pd or topology.pd
+    if urls is None:
+        return frozenset()
+    return fetch_store_states(urls, _with_tiup_certificates(topology, tls).make()).draining
 
 
 def remote_workers(

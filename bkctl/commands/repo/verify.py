@@ -192,7 +192,7 @@ def verify(
         raise UsageError("--all cannot be used with backup names; specify one or the other")
     ignored = overridden_options(ctx)
     access, against = with_defaults(access, ignored), None if "against" in ignored else against
-    remote = _remote_cluster(ctx, hosts, against, jobs, access)
+    remote = _remote_cluster(ctx, hosts, against, jobs, access, pd, tls)
     if remote is not None:
         pd, tls = pd_of_topology(remote, pd, tls)
         region_map = region_map or "store"
@@ -289,6 +289,8 @@ def _remote_cluster(
     against: list[str] | None,
     jobs: int | None,
     access: SourceAccess,
+    pd: str | None,
+    tls: TlsOptions,
 ) -> RemoteCluster | None:
     """Return the TiUP cluster to compare backups with, or None if the stores are local or absent.
 
@@ -303,7 +305,13 @@ def _remote_cluster(
     elif value_origin(ctx, "topology"):
         return None
     return hosts.cluster(
-        jobs, access.work_dir, against=against, wal_dir=access.wal_dir, raft_dir=access.raft_dir
+        jobs,
+        access.work_dir,
+        pd,
+        tls,
+        against=against,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
     )
 
 

@@ -285,6 +285,8 @@ def export(
         remote = hosts.cluster(
             jobs,
             access.work_dir,
+            pd,
+            tls,
             db=db or names,
             wal_dir=access.wal_dir,
             raft_dir=access.raft_dir,

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from functools import partial
 
+import asyncssh
 import psutil
 import pytest
 import yaml
@@ -105,6 +106,24 @@ def test_host_keys_are_checked_before_anything_runs(hosts, tmp_path):
     assert changed.code == 2
     assert "differs from the one in" in changed.stderr
     assert not hosts.commands
+
+
+def test_a_reinstalled_host_can_be_left_out_but_a_quorum_is_required(hosts, tmp_path):
+    ports = [hosts.add([store]) for store in make_stores(tmp_path)]
+    (hosts.home / ".ssh").mkdir()
+    old_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
+    (hosts.home / ".ssh" / "known_hosts").write_text(f"[127.0.0.1]:{ports[2]} {old_key}")
+    backup = "backup", "--storage", tmp_path / "to", "--end-ts", END_TS, "--json"
+    file = hosts.cluster_dir / "meta.yaml"
+    file.write_text(file.read_text().replace("port: 20162", "port: 20162\n    offline: true"))
+    done = run(hosts, *backup)
+    assert (done.code, done.document["total_kvs"]) == (0, len(KEYS)), done.stderr
+    assert "skipping TiKV 127.0.0.1:20162" in done.stderr
+    assert set(hosts.processes) == set(ports[:2])
+
+    refused = run(hosts, *backup, "--name", "alone", "--exclude-host", "127.0.0.1:20161")
+    assert refused.code != 0
+    assert "--allow-minority" in refused.stderr
 
 
 def test_hosts_without_this_version_are_all_named(hosts, tmp_path):

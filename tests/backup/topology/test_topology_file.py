@@ -78,6 +78,29 @@ def test_merge_keys_are_applied(tmp_path):
     assert [host.instances[0].data_dir for host in read(tmp_path, text).hosts] == [Path("/x")] * 2
 
 
+def test_own_keys_and_earlier_merged_mappings_win(tmp_path):
+    text = (
+        "x: [&a {port: 1, host: a}, &b {port: 2, data_dir: /b}]\n"
+        "tikv_servers: [{host: c, <<: [*a, *b]}]"
+    )
+    (instance,) = read(tmp_path, text).hosts[0].instances
+    assert (instance.address, instance.data_dir) == ("c:1", Path("/b"))
+
+
+def test_null_sections_and_document_markers_are_ignored(tmp_path):
+    text = "---\nglobal: ~\npd_servers: null\ntikv_servers: [{host: a, port: NULL}]\n---\n"
+    assert read(tmp_path, text).hosts[0].instances[0].address == "a:20160"
+
+
+@pytest.mark.parametrize(("uses_tls", "pd"), [("true", "a:2379"), ("false", "admin:2379")])
+def test_with_tls_pd_is_reached_by_the_name_in_its_certificate(tmp_path, uses_tls, pd):
+    text = (
+        f"global: {{enable_tls: {uses_tls}}}\n"
+        "pd_servers: [{host: a, manage_host: admin}]\ntikv_servers: [{host: b}]"
+    )
+    assert read(tmp_path, text).pd == pd
+
+
 def test_a_cluster_name_selects_its_meta_yaml_and_key(tmp_path, monkeypatch):
     folder = tmp_path / "storage" / "cluster" / "clusters" / "prod"
     (folder / "ssh").mkdir(parents=True)
@@ -108,6 +131,29 @@ def test_a_cluster_name_selects_its_meta_yaml_and_key(tmp_path, monkeypatch):
         ("tikv_servers: [{host: a, port: 70000}]", "not a port"),
         ("tikv_servers: [{host: a, data_dir: [x]}]", "one line of text"),
         ("tikv_servers: [{host: a}, {host: a}]", "same data directory"),
+        ("tikv_servers: [{host: 'a:20160'}]", "without a port"),
+        ("tikv_servers: [{host: a..b}]", "not a host name"),
+        ("tikv_servers: [{host: a, offline: ture}]", "offline must be true or false"),
+        ("tikv_servers: [{host: a}]\ntikv_servers: [{host: b}]", "line 2: .*'tikv_servers' is rep"),
+        ("tikv_servers:\n- host: a\n  'host': b", "line 3: the key 'host' is repeated"),
+        ("tikv_servers: [{host: a}]\n---\ntikv_servers: [{host: b}]", "second document"),
+        ("tikv_servers: [{host: a, <<: b}]", "must refer to a mapping"),
+        ("tikv_servers: &a [*a]", "alias refers to no value"),
+        ("[a]: b", "key must be text"),
+        (r'a: "\UFFFFFFFF"', "not valid YAML"),
+        (r'a: "\U00110000"', "not valid YAML"),
+        pytest.param(
+            "a0: &a0 {x: y}\n"
+            + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(40)),
+            "once aliases are expanded",
+            id="doubling merges",
+        ),
+        pytest.param(
+            f"a: &a {{{', '.join(f'k{n}: v' for n in range(500))}}}\n"
+            f"tikv_servers: [{'{<<: *a}, ' * 500}]",
+            "once aliases are expanded",
+            id="wide merges",
+        ),
         pytest.param("[" * 5000, "levels of nesting", id="deep"),
     ],
 )
