@@ -5,19 +5,19 @@ compressed archive. The script starts with these lines, in this order:
 
     #!/bin/sh
     # bkctl as a single file
-    version=0.9.0
-    machine=x86_64
-    glibc=2.17
-    unpacked_size=400000000
-    build=0123456789abcdef
+    # version=0.9.0
+    # machine=x86_64
+    # glibc=2.17
+    # unpacked_size=400000000
+    # build=0123456789abcdef
 
 `machine` is the output of `uname -m`, `glibc` the oldest version that works, `unpacked_size` the
-disk space in bytes, and `build` the start of the archive's SHA-256.
+disk space in bytes, and `build` a hash of the archive's contents.
 
 The first start unpacks the archive into `DIRECTORY/VERSION-BUILD`. DIRECTORY is the value of
 BKCTL_UNPACK_DIR, and is created with mode 0700. Without that variable, it is the first usable one
 of `${XDG_CACHE_HOME:-~/.cache}/bkctl/unpacked`, `/var/tmp/bkctl-UID` and `/tmp/bkctl-UID`. If the
-file cannot start, it prints one line that starts with "Error: ", and exits with code 2.
+file cannot start, it prints one line that starts with "bkctl: ", and exits with code 2.
 
 Each of its Python processes holds a shared `flock` on `VERSION-BUILD/lock`, and each start updates
 that file's modification time. A start removes the other builds in DIRECTORY that are not locked and
@@ -40,8 +40,8 @@ UNPACK_DIR_VARIABLE = "BKCTL_UNPACK_DIR"
 
 _HEADER = re.compile(
     rb"#!/bin/sh\n# bkctl as a single file\n"
-    rb"version=([\w.+]+)\nmachine=(\w+)\nglibc=(\d+)\.(\d+)\n"
-    rb"unpacked_size=(\d+)\nbuild=([0-9a-f]+)\n"
+    rb"(?:# )?version=([\w.+]+)\n(?:# )?machine=(\w+)\n(?:# )?glibc=(\d+)\.(\d+)\n"
+    rb"(?:# )?unpacked_size=(\d+)\n(?:# )?build=([0-9a-f]+)\n"
 )
 
 
