@@ -8,6 +8,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.process.single_file import running_single_file
+
 INSTALL_DIR = "/opt/bkctl"
 """The virtual environment that the manual installs bkctl into."""
 
@@ -39,6 +41,7 @@ class Login(Struct, frozen=True):
         """The places on a host at which bkctl is looked for, in order."""
         if self.program is not None:
             return (self.program,)
-        same_as_here = str(Path(sys.executable).with_name("bkctl"))
-        usual = ("bkctl", f"{INSTALL_DIR}/bin/bkctl", "~/.local/bin/bkctl", same_as_here)
+        usual = ["bkctl", f"{INSTALL_DIR}/bin/bkctl", "~/.local/bin/bkctl"]
+        if running_single_file() is None:  # the hosts may have the same virtual environment
+            usual.append(str(Path(sys.executable).with_name("bkctl")))
         return tuple(dict.fromkeys(usual))

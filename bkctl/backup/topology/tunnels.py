@@ -38,5 +38,8 @@ async def check_tunnels(connection: asyncssh.SSHClientConnection, host: Host, us
         if connection.is_closed():
             raise asyncssh.ConnectionLost(e.reason) from None
         raise refusal("local", f" and PermitOpen any or {LOOPBACK}:*", "permitopen") from None
-    writer.close()
-    listener.close()
+    else:
+        writer.close()
+    finally:
+        listener.close()
+        await listener.wait_closed()
