@@ -1,4 +1,4 @@
-"""Simulates large clusters, and prints the measurements for docs/clusters.md.
+"""Simulates large clusters, and prints the measurements for docs/benchmark.md.
 
     python -m tests.system.scale.simulate [--regions 1000000] [--stores 3 100 1000] [--folder DIR]
 
