@@ -7,6 +7,7 @@ that directory behind until the next run removes it (`bkctl.process.folders`).
 
 from __future__ import annotations
 
+import ctypes
 import os
 import tempfile
 from collections.abc import Iterable
@@ -22,6 +23,19 @@ _MOUNTS = Path("/proc/self/mountinfo")
 _PREFIX = "bkctl-memory-"
 _MEMORY_SYSTEMS = ("tmpfs", "ramfs")
 _MIB = 1 << 20
+_MFD_CLOEXEC = 1
+
+
+def _create() -> int:
+    """Return the descriptor of a new memfd; raise AttributeError if the system has none."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("bkctl", _MFD_CLOEXEC)
+    # A Python that was built for an old C library, such as conda's, lacks the function.
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"bkctl", _MFD_CLOEXEC)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
 
 
 class MemoryFile:
@@ -31,7 +45,7 @@ class MemoryFile:
         """Create the file from `chunks`; raise ShortageError if there is not enough memory."""
         self._fd = -1
         try:
-            self._fd = os.memfd_create("bkctl", os.MFD_CLOEXEC)
+            self._fd = _create()
             for chunk in chunks:
                 view = memoryview(chunk)
                 while view:
