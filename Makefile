@@ -1,5 +1,7 @@
 # Each target creates the virtual environment .venv if it does not exist.
 PYTHON ?= python3
+# The installer of the libraries: pip, or "uv pip", which is faster but ignores pip's configuration.
+INSTALLER ?= pip
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -10,9 +12,9 @@ AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
 # The tests import a small part of the libraries, which is compiled then.
 $(STAMP): pyproject.toml
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --upgrade pip
-	$(BIN)/pip install --quiet --no-compile --editable '.[dev]'
+	test -e $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/pip install --quiet --upgrade $(firstword $(INSTALLER))
+	$(BIN)/python -m $(INSTALLER) install --quiet --no-compile --editable '.[dev]'
 	$(BIN)/python -m compileall -q bkctl examples
 	touch $(STAMP)
 

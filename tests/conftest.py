@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -32,6 +33,7 @@ from examples.make_store import Made, make_store, region_map_of
 from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
+from tests.support.soak import rounds
 
 if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints
@@ -40,7 +42,12 @@ SAMPLE_ROWS = 200
 SAMPLE_SEED = 7
 
 # No test asserts a time: Hypothesis' own limits for an example and for drawing it would.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "untimed",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    max_examples=rounds(30, soak=100),
+)
 settings.load_profile("untimed")
 
 # A shell has what it runs in the background ignore Ctrl-C, and all that tests start would, too.
@@ -50,6 +57,17 @@ forked.install()
 
 # Building a command's options takes longer than many of the runs that tests make in this process.
 cli._command = cache(cli._command)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the modules and the collected tests, which all stay, out of garbage collections."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)

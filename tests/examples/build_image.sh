@@ -16,6 +16,7 @@ mmdebstrap --quiet --variant=apt --include=python3-venv,ca-certificates \
   "${tag##*-}" "$base/base.tar"
 container=$(buildah from scratch)
 buildah add --quiet "$container" "$base/base.tar" / >/dev/null
-buildah config --env "PIP_CERT=$bundle" "$container"
+# The test imports a small part of the libraries, so compiling all of them would take longer.
+buildah config --env "PIP_CERT=$bundle" --env PIP_COMPILE=false "$container"
 buildah commit --quiet --rm "$container" "docker.io/library/$tag" >/dev/null
 buildah build --quiet --pull=never --network host --file "$dockerfile" --tag bkctl .

@@ -8,6 +8,7 @@ import pkgutil
 
 import bkctl
 
+gc.disable()
 for _module in pkgutil.walk_packages(bkctl.__path__, "bkctl."):
     # Dask and gRPC are heavy, and few tests' business.
     if not _module.name.startswith(("bkctl.backup.dask", "bkctl.codec.proto", "bkctl.__main__")):
@@ -15,3 +16,4 @@ for _module in pkgutil.walk_packages(bkctl.__path__, "bkctl."):
 
 # As in a process that is forked (`bkctl.process.processes`).
 gc.freeze()
+gc.enable()

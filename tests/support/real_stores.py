@@ -26,7 +26,8 @@ def unpack(name: str, target: Path) -> list[Path]:
     """Put a real cluster's data directories into `target`; give them in order."""
     content = _read_zst(require_real(name) / "stores.tar.zst")
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-        archive.extractall(target, filter="tar")
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
+        archive.extractall(target)
     return sorted(path for path in target.iterdir() if path.name.startswith("tikv"))
 
 
