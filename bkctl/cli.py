@@ -13,7 +13,7 @@ import importlib
 import os
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -28,6 +28,7 @@ from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
+from bkctl.commands.runtime.remedies import with_remedy
 from bkctl.errors import BkctlError
 from bkctl.process import interrupts
 from bkctl.process.files.access import private_files
@@ -207,7 +208,11 @@ class BkctlGroup(TyperGroup):
         quiet.end(went_well=True)
         naming.use(None)
         redaction.use(False)
-        with private_files(), error_boundary():
+
+        def describe(error: BkctlError) -> str:
+            return with_remedy(error, ctx.invoked_subcommand, ctx.meta.get("bkctl.params", {}))
+
+        with private_files(), error_boundary(describe):
             return super().invoke(ctx)
 
 
@@ -240,6 +245,7 @@ class BkctlCommand(TyperCommand):
         The commands in `WATCHED` also write the metrics file and run the user's --on-success or
         --on-failure hook when they end.
         """
+        ctx.meta["bkctl.params"] = ctx.params
         warn_about_misspelled_variables(self)
         try:
             if self.name not in WATCHED:
@@ -310,12 +316,12 @@ def _peek_option(args: list[str], option: str, variable: str) -> str:
 
 
 @contextlib.contextmanager
-def error_boundary() -> Iterator[None]:
+def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None]:
     """Report an expected error in the block as one line on stderr, and exit with its exit code.
 
     Expected errors are BkctlError, usage errors, OSError, interrupts and exhausted memory or
     threads. They are converted to `typer.Exit`; a closed pipe exits without a message. Any other
-    exception is a bug, and propagates.
+    exception is a bug, and propagates. `describe` returns the message of a BkctlError.
     """
     try:
         with _signals_unwind():
@@ -325,7 +331,8 @@ def error_boundary() -> Iterator[None]:
                 sys.stdout.flush()
             interrupts.settle()
     except BkctlError as e:
-        _log_error(e, str(e) if e.kind == "other" else f"{e.kind}: {e}", e.kind)
+        message = describe(e)
+        _log_error(e, message if e.kind == "other" else f"{e.kind}: {message}", e.kind)
         raise typer.Exit(exit_code_of(e)) from None
     except BrokenPipeError:
         _flush_or_discard_stdout()

@@ -78,7 +78,8 @@ def make_tls(
             context.load_verify_locations(ca)
         except (ssl.SSLError, ValueError):
             raise UsageError(
-                f"{prefix}ca {ca}: the file contains no certificate in PEM format"
+                f"{prefix}ca {ca}: the file contains no certificate in PEM format; specify the "
+                "cluster's CA certificate, such as ca.crt"
             ) from None
     if cert is not None and key is not None:
         try:

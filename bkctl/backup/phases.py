@@ -154,7 +154,7 @@ def _run_first(
         task = _prepare_lock_resolution(job, task, ranges, job.stores, context, read)
     except ReaderLostError as e:
         # The lost store may hold the primary key of a lock in any range.
-        context.notify(f"{e}; all ranges are read from new store snapshots")
+        context.notify(f"{e}; the backup opens the stores again and reads all ranges from them")
         NeededFiles(job.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
         return _RangeRetry(job, task, context, read.doubtful, minority_keys(read))(planned), task

@@ -190,7 +190,10 @@ def _take_backup(
             )
             read, claimed = _claim(job, read, notify)
             if was_resumed:  # An earlier run may have saved keys that are now unreadable.
-                notify(f"the incomplete backup {abandoned.name} is kept, and can still be resumed")
+                notify(
+                    f"the incomplete backup {abandoned.name} is kept, and can still be resumed; "
+                    "remove it with bkctl delete if it is not needed"
+                )
             else:
                 abandoned.delete()
             result = run_plan(job, read, claimed, context)
@@ -289,7 +292,8 @@ def _prepare_job(
         notify(
             f"{stores.path} has fewer writes than when the newest backup was taken, so the store "
             "is an older copy or was recreated. The missing writes remain in the earlier "
-            "backups, and the backup name 'latest' still refers to those backups"
+            "backups, and the backup name 'latest' still refers to those backups; check that "
+            "--db is the store's current data directory"
         )
     scope = structs.replace(scope, start_ts=base.start_ts)
     name, resumes = request.name, request.resume

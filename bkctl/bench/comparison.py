@@ -182,7 +182,8 @@ def _refscan(
         except ValueError:
             raise BkctlError(
                 f"cannot parse the output of {REFSCAN}: it printed {measured.stdout[:80]!r}, not "
-                "five numbers (key count, uncompressed bytes, checksum, output size and seconds)"
+                "five numbers (key count, uncompressed bytes, checksum, output size and "
+                "seconds); check that REFSCAN names the refscan program, or unset it"
             ) from None
 
     return Contestant(REFSCAN, kind, codec, jobs, run, partial(_copy_store, subject))

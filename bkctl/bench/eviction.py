@@ -17,14 +17,17 @@ def evict(directory: Path) -> None:
     read or synced.
     """
     if not hasattr(os, "posix_fadvise"):
-        raise UsageError("--from-disk needs posix_fadvise, which this system does not have")
+        raise UsageError(
+            "--from-disk needs posix_fadvise, which this system does not have; remove --from-disk"
+        )
     pages = cached = 0
     for path in filter(Path.is_file, directory.rglob("*")):
         try:
             states = _evict_file(path)
         except OSError as e:
             raise StorageError(
-                f"{path}: cannot evict the file from the page cache ({os_error_reason(e)})"
+                f"{path}: cannot evict the file from the page cache ({os_error_reason(e)}); "
+                "remove --from-disk"
             ) from None
         pages, cached = pages + len(states), cached + states.count(1)
     if cached > pages // 2:
@@ -43,7 +46,9 @@ def load(directory: Path) -> None:
                 while file.readinto(buffer):
                     pass
         except OSError as e:
-            raise StorageError(f"{path}: cannot read the file ({os_error_reason(e)})") from None
+            raise StorageError(
+                f"{path}: cannot read the file ({os_error_reason(e)}); check its permissions"
+            ) from None
 
 
 def _evict_file(path: Path) -> bytes:

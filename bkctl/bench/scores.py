@@ -34,7 +34,8 @@ class Scores:
                     f"{contestant} on {self._subject.name} backed up different data than earlier "
                     f"runs: {outcome.content[0]:,} key-value pairs of {outcome.content[1]:,} "
                     f"bytes, against {first[0]:,} pairs of {first[1]:,} bytes. If these numbers "
-                    "are equal, only the checksums differ"
+                    "are equal, only the checksums differ. Make sure that nothing writes to the "
+                    "store, and run the benchmark again"
                 )
         self._runs.setdefault(contestant, []).append(outcome)
 

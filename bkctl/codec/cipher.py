@@ -56,7 +56,8 @@ class Cipher:
         if len(self.key) != size:
             raise UsageError(
                 f"{self.method} requires a key of {size} bytes ({2 * size} hexadecimal digits), "
-                f"but the key has {len(self.key)} bytes"
+                f"but the key has {len(self.key)} bytes; specify a key of that length, or the "
+                "method that matches the key"
             )
 
     def at(self, iv: bytes, offset: int) -> CipherContext:
@@ -181,15 +182,24 @@ def _read_key_file(path: Path, where: str, warn: Callable[[str], None]) -> str:
         content = read_small(path, _MAX_KEY_FILE)
         mode = path.stat().st_mode
     except UnfitFileError as e:
-        raise UsageError(f"{where}: this is not a usable key file ({e.strerror})") from None
+        raise UsageError(
+            f"{where}: this is not a usable key file ({e.strerror}); specify a regular file that "
+            "holds the key in hexadecimal"
+        ) from None
     except OSError as e:
-        raise UsageError(f"{where}: cannot be read ({e.strerror})") from None
+        raise UsageError(
+            f"{where}: cannot be read ({e.strerror}); check the path and the permissions of this "
+            "key file"
+        ) from None
     try:
         text = decode_text(content)
     except UnicodeDecodeError:
         text = ""
     if not text:
-        raise UsageError(f"{where}: the file does not contain a key in hexadecimal")
+        raise UsageError(
+            f"{where}: the file does not contain a key in hexadecimal; write the key with two "
+            "digits (0-9, a-f) per byte"
+        )
     if mode & (stat.S_IROTH | stat.S_IWOTH):
         warn(f"{where}: other users may read or change the file; restrict it with chmod o=")
     return text

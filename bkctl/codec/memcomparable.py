@@ -88,4 +88,6 @@ def _diagnose(encoded_key: bytes) -> CorruptionError:
 
 
 def _invalid_key_error(encoded_key: bytes, defect: str) -> CorruptionError:
-    return CorruptionError(f"{encoded_key.hex().upper()} is not a memcomparable key: {defect}")
+    return CorruptionError(
+        f"{encoded_key.hex().upper()} is not a memcomparable key (TiKV's key encoding): {defect}"
+    )

@@ -63,7 +63,7 @@ def compose(physical_ms: int, logical: int = 0) -> int:
     if not 0 <= physical_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
             f"the Unix time {physical_ms} ms is outside the range of a TSO, which is from "
-            f"{format_ts(0)} to {to_datetime(MAX_TSO):%Y-%m-%d}"
+            f"{format_ts(0)} to {to_datetime(MAX_TSO):%Y-%m-%d}; specify a time in that range"
         )
     if not 0 <= logical <= _MAX_LOGICAL:
         raise UsageError(
@@ -167,7 +167,10 @@ def _clock(now_ms: int | None) -> int:
 def _parse_integer(text: str) -> int:
     ts = int(text) if len(text) <= _MAX_DIGITS else MAX_TSO + 1
     if ts > MAX_TSO:
-        raise UsageError(f"{_quote_input(text)} is too large for a TSO, which is at most {MAX_TSO}")
+        raise UsageError(
+            f"{_quote_input(text)} is too large for a TSO, which is at most {MAX_TSO}; check the "
+            "number for extra digits"
+        )
     for digits, unit in _UNIX_UNITS.items():
         if ts // 10**digits in _UNIX_TIMES:
             formatted_time = format_ts(compose(ts * 1000 // 10**digits))
@@ -193,14 +196,16 @@ def _parse_time(text: str, match: re.Match[str]) -> int:
         local = datetime(int(year), int(month), int(day), int(hour), int(minute), int(second or 0))
         since_epoch = local - _EPOCH - _offset(zone)
     except ValueError as e:
-        raise UsageError(f"{_quote_input(text)} is not a valid time: {e}") from None
+        raise UsageError(
+            f"{_quote_input(text)} is not a valid time: {e}; write it like 2026-11-23T10:15:00Z"
+        ) from None
     # Truncate the fraction rather than round it: a backup must not go past the requested time.
     millis = int(((fraction or "") + "000")[:3])
     since_ms = since_epoch // timedelta(milliseconds=1) + millis
     if not 0 <= since_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
             f"{_quote_input(text)} is outside the range of a TSO, which is from 1970 to "
-            f"{to_datetime(MAX_TSO):%Y-%m-%d}"
+            f"{to_datetime(MAX_TSO):%Y-%m-%d}; specify a time in that range"
         )
     return compose(since_ms)
 

@@ -347,7 +347,10 @@ def _production(
     program = None
     if baseline is not None:
         if (found := shutil.which(os.path.expanduser(baseline))) is None:
-            raise UsageError(f"--baseline {baseline} is not an executable program")
+            raise UsageError(
+                f"--baseline {baseline} is not an executable program; specify the path of another "
+                "bkctl"
+            )
         program = Path(found).absolute()
     others = tuple(each for each in own if each.db not in kept)
     return others, Production(next(iter(kept.items()), None), program)

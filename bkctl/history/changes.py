@@ -51,10 +51,16 @@ def select_tables(
     Raise UsageError if there are none, or if the definition of one cannot be read.
     """
     if not tables and not any(history.schemas()[1]):
-        raise UsageError("cannot list row changes: the source has no TiDB schemas")
+        raise UsageError(
+            "cannot list row changes: the source has no TiDB schemas; specify a source with all "
+            "data of a TiDB cluster"
+        )
     selected = [table for table in tables if table.matches(wanted)]
     if wanted is not None and not selected:
-        raise UsageError("--filter: no table had a matching name in this time range")
+        raise UsageError(
+            "--filter: no table had a matching name in this time range; specify tables as "
+            "db.table, or a wider time range"
+        )
     infos = [each.info for table in selected for each in table.definitions]
     if wanted is not None:
         wanted.check_used((info.database.name, info.name) for info in infos)

@@ -92,8 +92,8 @@ def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region
         state, region = parse_region_local_state(value)
         if region.id != region_id:
             raise CorruptionError(
-                f"the record describes Region {region.id}, but is stored under another Region's "
-                "key, so the store's Region metadata is inconsistent"
+                f"a Region record describes Region {region.id}, but is stored under another "
+                "Region's key, so the store's Region metadata is inconsistent"
             )
     except CorruptionError as e:
         raise corrupt_record_error(region_id, e) from None
@@ -116,7 +116,7 @@ def parse_region_local_state(value: bytes) -> tuple[PeerState, Region]:
     """
     record = parse(raft_serverpb_pb2.RegionLocalState, value)
     if not record.HasField("region"):
-        raise CorruptionError("the RegionLocalState record contains no Region")
+        raise CorruptionError("the Region's metadata (RegionLocalState) contains no Region")
     check_supported(record)
     return PeerState(record.state), _read_region(record.region)
 
@@ -156,7 +156,7 @@ def encode_region_local_state(state: PeerState, region: Region) -> bytes:
 
 def _read_region(message: metapb_pb2.Region) -> Region:
     if message.id == 0:
-        raise CorruptionError("the Region in the RegionLocalState record has no ID")
+        raise CorruptionError("the Region's metadata (RegionLocalState) has no ID")
     if message.end_key and message.start_key >= message.end_key:
         raise CorruptionError(
             "the Region's end_key is not after start_key, so its key range is invalid"

@@ -107,7 +107,7 @@ class RegionWalker:
         if end_key and end_key <= start_key:
             raise UsageError(
                 f"the end key {end_key.hex().upper()} is not after the start key "
-                f"{start_key.hex().upper()}; ranges are [start, end)"
+                f"{start_key.hex().upper()}; ranges are [start, end), so specify a later --end-key"
             )
         self._store_id = store_id
         self._next_start = _to_encoded_key(start_key, is_raw)

@@ -117,7 +117,10 @@ def _perform(offer: _Offer, operation: str, arguments: tuple[Any, ...]) -> Any:
         with path.open("ab") as file:
             file.write(argument)
     except OSError as e:
-        raise StorageError(f"{storage.url}: cannot write {path}: {os_error_reason(e)}") from None
+        raise StorageError(
+            f"{storage.url}: cannot write {path}: {os_error_reason(e)}; check the permissions and "
+            "free space there"
+        ) from None
     return None
 
 
@@ -147,7 +150,8 @@ class RelayStorage(Storage):
             result = connection.recv()
         except (EOFError, OSError, AuthenticationError):
             raise StorageError(
-                f"{self._url}: the SSH connection to the machine with this directory was lost"
+                f"{self._url}: the SSH connection to the machine with this directory was lost; "
+                "check the network, and run the command again"
             ) from None
         self._idle.put(connection)
         if isinstance(result, StorageError):
@@ -198,7 +202,8 @@ class RelayStorage(Storage):
             path.unlink()
         except OSError as e:
             raise StorageError(
-                f"{self._url}: {name} cannot be saved from {path}: {os_error_reason(e)}"
+                f"{self._url}: {name} cannot be saved from {path}: {os_error_reason(e)}; check "
+                "the permissions and free space there"
             ) from None
 
     def delete(self, name: str) -> None:

@@ -98,16 +98,22 @@ def _from_file(path: Path) -> list[_Rule]:
             data = file.read(_MAX_FILE_BYTES + 1)
         lines = decode_text(data).splitlines()
     except (OSError, ValueError) as e:
-        raise UsageError(f"--filter @{path}: cannot read the filter file: {e}") from None
+        raise UsageError(
+            f"--filter @{path}: cannot read the filter file: {e}; check the path after @"
+        ) from None
     if len(data) > _MAX_FILE_BYTES:
         raise UsageError(
-            f"--filter @{path}: the filter file is longer than {_MAX_FILE_BYTES} bytes"
+            f"--filter @{path}: the filter file is longer than {_MAX_FILE_BYTES} bytes; use "
+            "wildcards to shorten it"
         )
     rules: list[_Rule] = []
     for number, line in enumerate(lines, 1):
         where = f"--filter @{path}: line {number}"
         if line.strip(" \t").startswith("@"):
-            raise UsageError(f"{where}: a filter file cannot include another file with @")
+            raise UsageError(
+                f"{where}: a filter file cannot include another file with @; copy that file's "
+                "rules into it"
+            )
         rules += _parse(line.strip(" \t"), where)
     return rules
 
@@ -141,12 +147,16 @@ def _pattern(text: str, where: str) -> tuple[re.Pattern[str], str]:
     if text[0] == "/":
         match = _REGEX.match(text)
         if match is None:
-            raise UsageError(f"{where}: the regular expression has no closing /")
+            raise UsageError(
+                f"{where}: the regular expression has no closing /; write it like /^shop/.orders"
+            )
         return _compiled(match[1].replace("\\/", "/"), where), text[match.end() :]
     if text[0] in _QUOTED:
         match = _QUOTED[text[0]].match(text)
         if match is None:
-            raise UsageError(f"{where}: the quoted name has no closing {text[0]}")
+            raise UsageError(
+                f"{where}: the quoted name has no closing {text[0]}; add one after the name"
+            )
         name = match[1].replace(text[0] * 2, text[0])
         return _compiled(rf"\A{re.escape(name)}\Z", where), text[match.end() :]
     return _wildcards(text, where)
@@ -174,8 +184,8 @@ def _character(text: str, at: int, where: str) -> tuple[str, int]:
         escaped = text[at + 1 : at + 2]
         if not escaped or re.match("[0-9a-zA-Z]", escaped):
             raise UsageError(
-                f"{where}: a backslash must be followed by a special character, not by a "
-                "letter or digit"
+                f"{where}: a backslash must be followed by a special character, not by a letter "
+                "or digit; remove the backslash"
             )
         return re.escape(escaped), at + 2
     if character == "[":
@@ -197,4 +207,7 @@ def _compiled(pattern: str, where: str) -> re.Pattern[str]:
     try:
         return re.compile(pattern, re.IGNORECASE)
     except re.error as e:
-        raise UsageError(f"{where}: invalid pattern for a database or table name: {e}") from None
+        raise UsageError(
+            f"{where}: invalid pattern for a database or table name: {e}; write the rule as "
+            "db.table, with * as a wildcard"
+        ) from None

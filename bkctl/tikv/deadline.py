@@ -61,5 +61,5 @@ class Deadline:
             )
         if self._ended.wait(pause):
             raise ClusterError(
-                f"{last_failure}; the request was not retried because the run is ending"
+                f"{last_failure}; the request was not retried because the command is stopping"
             )

@@ -162,7 +162,9 @@ class PdClient:
     def wait(self, seconds: float) -> None:
         """Sleep for `seconds`. Raise ClusterError if the client shuts down first."""
         if self._ended.wait(seconds):
-            raise ClusterError("the wait for the cluster was cancelled because the run is ending")
+            raise ClusterError(
+                "the wait for the cluster was cancelled because the command is stopping"
+            )
 
     def tso(self) -> int:
         """Return a new timestamp from PD, which is later than all that PD issued before."""

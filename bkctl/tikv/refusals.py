@@ -67,7 +67,10 @@ def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> Clust
         )
     if error.HasField("disk_full"):
         stores = ", ".join(map(str, error.disk_full.store_id)) or str(store_id)
-        return RegionRefusedError(f"{where}: the disk of store {stores} is full", RetryCause.BUSY)
+        return RegionRefusedError(
+            f"{where}: the disk of store {stores} is full; free some space there, or add a store",
+            RetryCause.BUSY,
+        )
     if error.HasField("raft_entry_too_large"):
         return ClusterError(f"TiKV rejected a write to {what}: {error.message}")
     if kind in _WAITING:

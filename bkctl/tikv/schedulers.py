@@ -65,7 +65,7 @@ def paused_schedulers(
             except UsageError as e:
                 warn(
                     "the pause of PD's schedulers was not renewed, so PD may start moving "
-                    f"Regions again: {e}"
+                    f"Regions again: {e}. The restore continues, but may be slower"
                 )
             renewed = time.monotonic()
 

@@ -62,7 +62,10 @@ def take_settled_tso(
             _settle(pd, ts, partial(fetch_store_states, endpoints, tls), notify)
             return SettledTso(ts, pd.cluster_id)
     except (UsageError, ClusterError) as e:
-        notify(f"cannot get a timestamp from PD, so this machine's clock is used: {e}")
+        notify(
+            f"cannot get a timestamp from PD, so this machine's clock is used: {e}. Check --pd, "
+            "and that this clock is correct"
+        )
         return None
 
 

@@ -67,4 +67,7 @@ def scatter_regions(
                 return
             pd.wait(_LOOK_SECONDS)
     except ClusterError as e:
-        warn(f"cannot scatter the Regions evenly over the stores: {e}")
+        warn(
+            f"cannot scatter the Regions evenly over the stores: {e}. The restore continues, and "
+            "PD balances them later"
+        )

@@ -104,7 +104,9 @@ class SqlClient:
                     "BKCTL_TIDB_PASSWORD or --tidb-password-file. If TLS is required, specify "
                     "--tidb-ca, and for REQUIRE X509 also --tidb-cert and --tidb-key"
                 ) from None
-            raise ClusterError(f"{server} cannot be reached: {message}") from None
+            raise ClusterError(
+                f"{server} cannot be reached: {message}; check --tidb, and that TiDB is running"
+            ) from None
         return connection
 
     def __enter__(self) -> SqlClient:

@@ -224,4 +224,6 @@ def _check_conflict(error: Refusal) -> None:
         )
     if not error.HasField("locked"):
         check_answer(error)
-        raise ClusterError("TiKV rejected the prewrite without reporting a reason")
+        raise ClusterError(
+            "TiKV rejected the transaction's write (prewrite) without reporting a reason"
+        )

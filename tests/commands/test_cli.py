@@ -276,7 +276,10 @@ def test_every_command_can_log_to_a_private_file(name: str, tmp_path: Path) -> N
 def test_a_log_file_that_cannot_be_written_starts_nothing(tmp_path: Path) -> None:
     outcome = bkctl("tso", "now", "--log-file", tmp_path)
     assert (outcome.code, outcome.stdout) == (2, "")
-    assert outcome.stderr == f"bkctl: --log-file {tmp_path} cannot be written: Is a directory\n"
+    assert outcome.stderr == (
+        f"bkctl: --log-file {tmp_path} cannot be written: Is a directory; specify a file in an "
+        "existing, writable directory\n"
+    )
 
 
 @pytest.mark.parametrize(

@@ -132,16 +132,21 @@ def _load(path: Path) -> dict[str, Any]:
         if any(line.count(".") > _MAX_DOTS for line in text.splitlines()):
             # Parsing deeply nested dotted keys takes memory quadratic in their depth.
             raise UsageError(
-                f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots, which "
-                "is the limit for nested TOML keys"
+                f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots, which is "
+                "the limit for nested TOML keys; shorten that line"
             )
         document: dict[str, Any] = toml_text.loads(text)
     except OSError as e:
         raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --cluster") from None
     except UnicodeDecodeError:
-        raise UsageError(f"{path}: the cluster file is not UTF-8, which TOML requires") from None
+        raise UsageError(
+            f"{path}: the cluster file is not UTF-8, which TOML requires; save it as UTF-8"
+        ) from None
     except (ValueError, RecursionError) as e:
-        raise UsageError(f"{path}: the cluster file is not valid TOML: {str(e)[:200]}") from None
+        raise UsageError(
+            f"{path}: the cluster file is not valid TOML: {str(e)[:200]}; correct the file that "
+            "--cluster names"
+        ) from None
     return document
 
 
@@ -184,5 +189,8 @@ def _place(fields: object, where: str) -> Place:
         else:
             paths[_PATHS[name]] = Path(value)
     if "path" not in paths:
-        raise UsageError(f"{where}: the key 'path' (the store's data directory) is missing")
+        raise UsageError(
+            f"{where}: the key 'path' (the store's data directory) is missing; add it to this "
+            "entry of the --cluster file"
+        )
     return Place(worker, paths)

@@ -240,7 +240,10 @@ class DaskExecutor:
         """Open some stores again; raise SourceError if one of them cannot be opened."""
         wanted = [source.agent.store for source in earlier if isinstance(source, RemoteSource)]
         if any(store not in self._stores for store in wanted):
-            raise SourceError("a store has been left out of the backup")
+            raise SourceError(
+                "cannot read a store again, because it was left out of the backup after a "
+                "failure; check its host, and run the command again"
+            )
         with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
             try:
                 return self._use(opener.open(wanted, options, allow_minority=False))

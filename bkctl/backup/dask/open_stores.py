@@ -217,7 +217,7 @@ def _find_workers(
             return found
         if time.monotonic() >= until or is_cancelled():
             reason = (
-                "the connection to its host was lost"
+                "the connection to its host was lost; check that host, and run the command again"
                 if missing_store.name
                 else f"no Dask worker of {scheduler.address} can read it; "
                 f"{how_to_start(scheduler.address, missing_store.id)}"
@@ -271,8 +271,9 @@ def open_source(
             source.follow(follows.first)
             if snapshot_mismatch := difference(source, follows.first, follows.chosen):
                 raise UsageError(
-                    f"{store.label} on {agent.host}: {snapshot_mismatch}, so this Dask "
-                    "worker cannot take part in the backup"
+                    f"{store.label} on {agent.host}: {snapshot_mismatch}, so this Dask worker "
+                    "cannot take part in the backup; remove this store from its --resources, and "
+                    "run the command again"
                 )
     except BaseException:
         close_agents(scheduler, [agent])

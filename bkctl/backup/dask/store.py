@@ -181,7 +181,9 @@ class WorkerStore:
         """
         if isinstance(job, StoreJob):
             if job.place != self._place:
-                raise WorkerDiedError("the process that held the store snapshot was lost")
+                raise WorkerDiedError(
+                    "the bkctl process that was reading this store has exited or was restarted"
+                )
             return job
         if self._tasks is None or self._tasks[0] != job.task:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)

@@ -105,7 +105,7 @@ def with_schemas(
             raise
         note = (
             f"TiDB's schemas cannot be read: {e}; br will treat this backup as TxnKV data "
-            "without tables"
+            "without tables. Check the store with bkctl doctor"
         )
         notify(note)
         return meta, (note,)
@@ -158,8 +158,8 @@ def describe_tables(
             yield from snapshot.pairs(start, end)
         except CorruptionError as e:
             raise StorageError(
-                f"{backup_dir.where}: cannot read the table schemas back from the backup's "
-                f"files: {e}"
+                f"{backup_dir.where}: cannot read the table schemas back from the backup's files: "
+                f"{e}; check the storage, or take the backup with --no-schemas"
             ) from None
 
     schemas = SchemaReader(records)

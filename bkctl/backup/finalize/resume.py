@@ -124,7 +124,8 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
     """
     if backup_dir.is_complete():
         raise UsageError(
-            f"{backup_dir.where} is already a complete backup; there is nothing to resume"
+            f"{backup_dir.where} is already a complete backup; there is nothing to resume. For a "
+            "new backup, remove --resume and specify a different --name"
         )
     claim = backup_dir.read_claim()
     if claim is None:

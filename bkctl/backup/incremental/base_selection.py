@@ -148,7 +148,8 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
         return
     raise UsageError(
         f"{storage.url}: nothing to back up: backup {backup.name} already ends at {found_end} "
-        f"({format_ts(found_end)}), which is not before --end-ts {end_ts} ({format_ts(end_ts)})"
+        f"({format_ts(found_end)}), which is not before --end-ts {end_ts} ({format_ts(end_ts)}); "
+        "specify a later --end-ts"
     )
 
 

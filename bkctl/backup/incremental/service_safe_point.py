@@ -85,7 +85,7 @@ class GcHold:
                 self._notify(
                     "cannot extend the service GC safe point to --gc-ttl, so it expires within "
                     f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
-                    f"backup needs: {e}"
+                    f"backup needs: {e}. Check that PD is reachable at --pd"
                     if self._seconds
                     else "cannot remove the service GC safe point, which expires in "
                     f"{HELD_SECONDS} s: {e}"
@@ -137,7 +137,9 @@ class GcHold:
         try:
             pd = self._connect()
         except UsageError as e:
-            self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
+            self._notify(
+                f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}. Check that PD is reachable at --pd"
+            )
             return False
         if cluster_id and pd.cluster_id != cluster_id:
             raise UsageError(
@@ -152,7 +154,9 @@ class GcHold:
                 raise
             self._hold_from(0, end_ts)
         except ClusterError as e:
-            self._notify(f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}")
+            self._notify(
+                f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}. Check that PD is reachable at --pd"
+            )
             return False
         self._is_set, self._is_reserved = True, False
         self._keep_renewing()
@@ -226,4 +230,7 @@ class GcHold:
                         self._connect().hold_gc(self._service, self._point, HELD_SECONDS)
             except (ClusterError, UsageError) as e:
                 if not self._ended.is_set():
-                    self._notify(f"cannot renew the service GC safe point in PD: {e}")
+                    self._notify(
+                        f"cannot renew the service GC safe point in PD: {e}. If this lasts, GC "
+                        "may remove versions that the backup needs; check that PD is reachable"
+                    )

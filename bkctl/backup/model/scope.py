@@ -38,7 +38,8 @@ class Scope(Struct, frozen=True):
         if self.start_ts > self.end_ts:
             raise UsageError(
                 f"--start-ts {self.start_ts} ({format_ts(self.start_ts)}) is later than --end-ts "
-                f"{self.end_ts} ({format_ts(self.end_ts)})"
+                f"{self.end_ts} ({format_ts(self.end_ts)}); specify an earlier --start-ts or a "
+                "later --end-ts"
             )
 
     def of_version(self, api_version: int) -> Scope:

@@ -106,4 +106,7 @@ def _read_identity(
         open_stores((request.source,), is_cancelled, chooses=True, elect=stop).close()
     except _Identified as found:
         return found.ident, found.is_live
-    raise SourceError(f"{request.source.path}: the store has no Raft log, which --part requires")
+    raise SourceError(
+        f"{request.source.path}: the store has no Raft log, which --part requires; specify TiKV's "
+        "entire data directory with --db, or the log's directory with --raft-dir"
+    )

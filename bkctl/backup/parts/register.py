@@ -167,8 +167,9 @@ def identify(request: BackupRequest, candidate: Candidate, source: RaftSource) -
     ident, _ = candidate.read()
     if not ident.store_id or not ident.cluster_id:
         raise UsageError(
-            f"{source.path}: the store has no store ID and cluster ID (StoreIdent record), "
-            "which --part requires"
+            f"{source.path}: the store has no store ID and cluster ID (StoreIdent record), which "
+            "--part requires; specify the data directory of a TiKV that has joined a cluster, or "
+            "remove --part"
         )
     given = request.source.api_version
     return ident if given is None else replace(ident, api_version=given)

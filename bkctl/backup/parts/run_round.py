@@ -199,7 +199,10 @@ class _Member:
         # Another store may take these ranges over, and the round then ends without an error.
         faults = [each for each in outcome.report.errors if each.kind in _FAULTS]
         for kind, message in {each.kind: each.message for each in reversed(faults)}.items():
-            self._notify(f"this store leaves some of its ranges to the others: {kind}: {message}")
+            self._notify(
+                "this store cannot back up some key ranges, and leaves them to the other stores' "
+                f"replicas; check this store with bkctl doctor. The cause is {kind}: {message}"
+            )
         return outcome
 
     def _seal(self, active_at: float) -> SealOutcome | None:

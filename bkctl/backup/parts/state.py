@@ -173,7 +173,8 @@ def read_digest(stored: StoredObject, where: str) -> bytes:
     """
     if stored.size < _DIGEST_SIZE:
         raise CorruptionError(
-            f"{where}: the store's state file for this --part backup is truncated"
+            f"{where}: the store's state file for this --part backup is truncated; back up the "
+            "stores again with a different --name"
         )
     return stored.part(0, _DIGEST_SIZE).take(_DIGEST_SIZE)
 
@@ -189,7 +190,10 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         digest.update(piece)
         body.skip(len(piece))
     if known != digest.hexdigest().encode() + b"\n":
-        raise CorruptionError(f"{where}: the state file is corrupt (its checksum is wrong)")
+        raise CorruptionError(
+            f"{where}: the state file is corrupt (its checksum is wrong); back up the stores "
+            "again with a different --name"
+        )
     body = stored.part(_DIGEST_SIZE, stored.size)
     document = read_struct(body, _StateDocument, where, stored.size, shape=_parse_peer_fields)
     if document.format != _FORMAT:
@@ -200,7 +204,8 @@ def read_state(stored: StoredObject, where: str) -> PartState:
     if document.api_version not in API_NAMES:
         raise CorruptionError(
             f"{where}: unknown API version {document.api_version} in the state file; the file is "
-            "corrupt or was written by a newer bkctl"
+            "corrupt or was written by a newer bkctl; use the same bkctl on all hosts, and a "
+            "different --name"
         )
     regions = {region.region_id: region for region in document.regions}
     return PartState(

@@ -60,7 +60,10 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
         ("--executor or --part", not is_local),
     ):
         if is_asked:
-            raise UsageError(f"--skip-damaged cannot be used with {conflicting_option}")
+            raise UsageError(
+                f"--skip-damaged cannot be used with {conflicting_option}; take a plain full "
+                "backup, or remove --skip-damaged"
+            )
 
 
 def find_corruption_losses(

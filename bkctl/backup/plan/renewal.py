@@ -32,11 +32,12 @@ _T = TypeVar("_T")
 _MOST_STALLS = 4
 _PIECES_PER_STALL = 4
 _UNVERSIONED = (
-    "RawKV data without timestamps is saved as of the snapshot that each key range is read from"
+    "RawKV data without timestamps is saved as it is when each key range is read, so the backup "
+    "is not of one point in time; if it must be, free some space on the volume and back up again"
 )
 STALLED = (
-    f"no key range could be finished on {_MOST_STALLS} snapshots in a row; free some space on the "
-    "volume, or let bkctl read faster (--read-limit, --rate-limit)"
+    f"this happened {_MOST_STALLS} times in a row, and no key range could be finished; free some "
+    "space on the volume, or let bkctl read faster (--read-limit, --rate-limit)"
 )
 
 

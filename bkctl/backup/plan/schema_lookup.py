@@ -145,8 +145,9 @@ class _SchemaCopy(Struct):
                 refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
             )
             raise SourceError(
-                f"{stores.path}: cannot resolve table names, because TiDB's schemas (the keys with "
-                f"the prefix 'm') cannot be read from this store: {reason}"
+                f"{stores.path}: cannot resolve table names, because TiDB's schemas (the keys "
+                f"with the prefix 'm') cannot be read from this store: {reason}; specify keys by "
+                "table ID instead, such as t100_r500"
             )
         if damage is not None and damage.lost:
             readable = ALL_KEYS - KeySet.of(each.keys for each in damage.lost)

@@ -46,5 +46,6 @@ class DecryptedBackupFile:
                     yield plain
         except OSError as e:
             raise StorageError(
-                f"{staged.path}: cannot read the staged backup file ({e.strerror})"
+                f"{staged.path}: cannot read the temporary copy of a backup file ({e.strerror}); "
+                "check --work-dir or TMPDIR, and run the command again"
             ) from None

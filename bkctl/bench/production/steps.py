@@ -60,11 +60,14 @@ class Step(Struct, frozen=True):
         except CommandFailedError as e:
             raise BkctlError(f"the benchmark stopped because {self} failed: {e}") from None
         except (ValueError, LookupError, TypeError):
-            raise BkctlError(f"the benchmark stopped because {self} printed no report") from None
+            raise BkctlError(
+                f"the benchmark stopped because {self} printed no report; this is a bug in bkctl, "
+                "so report it with this message"
+            ) from None
         if answer != self.truth:
             raise BkctlError(
                 f"the benchmark stopped because {self} gave a wrong answer: {answer}, where the "
-                f"store has {self.truth}"
+                f"store has {self.truth}; this is a bug in bkctl, so report it with this message"
             )
         return BenchmarkRun.of(measured), space.peak
 

@@ -463,7 +463,8 @@ def _check_same_store(log: RaftLog, own: StoreIdent, source: Path) -> None:
     if (other.cluster_id, other.store_id) != (own.cluster_id, own.store_id):
         raise CorruptionError(
             f"{log.path}: the Raft log belongs to store {other.store_id} of cluster "
-            f"{other.cluster_id}, but {source} is store {own.store_id} of cluster {own.cluster_id}"
+            f"{other.cluster_id}, but {source} is store {own.store_id} of cluster "
+            f"{own.cluster_id}; specify this store's own Raft log with --raft-dir"
         )
 
 

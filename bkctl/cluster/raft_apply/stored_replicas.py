@@ -132,8 +132,8 @@ class Replicas:
             record = parse(raft_serverpb_pb2.RegionLocalState, state)
             if record.region.id != region_id:
                 raise CorruptionError(
-                    f"the record describes Region {record.region.id}, but is stored under another "
-                    "Region's key, so the store's Region metadata is inconsistent"
+                    f"a Region record describes Region {record.region.id}, but is stored under "
+                    "another Region's key, so the store's Region metadata is inconsistent"
                 )
         except CorruptionError as e:
             raise corrupt_record_error(region_id, e) from None

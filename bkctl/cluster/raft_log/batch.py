@@ -108,7 +108,7 @@ def read_header(data: bytes | memoryview) -> BatchHeader:
     The compression type may be an unknown one; see `check_compression`.
     """
     if len(data) < HEADER.size:
-        raise CorruptionError("the Raft log batch header is truncated")
+        raise CorruptionError("the Raft log is corrupt: a batch header is truncated")
     lead, items_at = HEADER.unpack_from(data)
     header = BatchHeader(lead >> 8, lead & 0xFF, items_at)
     stored = items_at - HEADER.size
@@ -117,7 +117,7 @@ def read_header(data: bytes | memoryview) -> BatchHeader:
         or not (stored == 0 or stored > CHECKSUM_SIZE)
         or header.size <= items_at + CHECKSUM_SIZE
     ):
-        raise CorruptionError("the Raft log batch header is invalid")
+        raise CorruptionError("the Raft log is corrupt: a batch header is invalid")
     return header
 
 

@@ -86,7 +86,8 @@ class LogFiles:
         if not any(file_id.queue is Queue.APPEND for file_id in names):
             raise CorruptionError(
                 f"{self._folders[0]}: the directory has no *.raftlog file, so the store's Raft "
-                "log is missing"
+                "log is missing; specify its directory with --raft-dir, or run bkctl doctor with "
+                "the same --db"
             )
         allow_descriptors(len(names), self._folders[0], "Raft log files")
         opened: list[LogFile] = []

@@ -96,7 +96,9 @@ class _Settings:
             if salvages:
                 return  # opening the store reports this as a repair
             raise SourceError(
-                f"{path}: TiKV's saved configuration is not valid TOML: {' '.join(str(e).split())}"
+                f"{path}: TiKV's saved configuration is not valid TOML: "
+                f"{' '.join(str(e).split())}; move the file away, and specify the Raft log with "
+                "--raft-dir"
             ) from None
 
     def path(self, section: str, name: str) -> Path | None:

@@ -64,7 +64,8 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
         count = len(report.minority)
         message = (
             f"{count:,} {'Region' if count == 1 else 'Regions'} had no Raft quorum (a majority of "
-            "voters), so acknowledged writes may be missing; see minority in report.json"
+            "voters), so acknowledged writes may be missing; see minority in report.json, and "
+            "back up again with the cluster's other stores if you have them"
         )
         log.warning("minority", message, regions=count)
     log_errors(report.errors)

@@ -107,7 +107,8 @@ def run_part(
             "wait",
             (
                 "--wait timed out: the remaining key ranges of this store cannot be backed up "
-                "until the other stores have run bkctl backup --part"
+                "until the other stores have run bkctl backup --part; run it on those stores, and "
+                "then repeat this command"
             ),
         )
         raise typer.Exit(_RANGES_FAILED)

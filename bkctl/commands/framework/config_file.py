@@ -126,10 +126,13 @@ def _read(path: Path) -> dict[str, Any]:
         raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --config") from None
     except UnicodeDecodeError:
         raise UsageError(
-            f"{path}: the configuration file is not UTF-8, which TOML requires"
+            f"{path}: the configuration file is not UTF-8, which TOML requires; save it as UTF-8"
         ) from None
     except ValueError as e:
-        raise UsageError(f"{path}: the configuration file is not valid TOML: {e}") from None
+        raise UsageError(
+            f"{path}: the configuration file is not valid TOML: {e}; correct the file, or specify "
+            "another with --config"
+        ) from None
     except RecursionError:
         raise UsageError(
             f"{path}: the configuration file is nested too deeply; option values must be strings "
@@ -147,7 +150,7 @@ def _check_depth(path: Path, text: str) -> None:
         if line.count(".") > _MAX_DOTS and _QUOTED.sub("", line).count(".") > _MAX_DOTS:
             raise UsageError(
                 f"{path}: invalid configuration file: line {number} has a dotted key with more "
-                f"than {_MAX_DOTS} parts"
+                f"than {_MAX_DOTS} parts; correct that line"
             )
 
 
@@ -277,8 +280,8 @@ def _checked_text(path: Path, key_name: str, value: object) -> str:
         return value.isoformat()
     if isinstance(value, int) and abs(value) > _MAX_NUMBER:
         raise UsageError(
-            f"{path}: the configuration setting {key_name} is a number that is too large for "
-            "any option"
+            f"{path}: the configuration setting {key_name} is a number that is too large for any "
+            "option; specify a smaller value"
         )
     if isinstance(value, (str, int, float)) and not isinstance(value, bool):
         return str(value)

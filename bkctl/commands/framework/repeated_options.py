@@ -64,5 +64,5 @@ def check_repeated_options(command: Any, args: Sequence[str]) -> None:
         log.warning(
             "repeated_option",
             f"{name} is given with different values, but takes only one; all except the last are "
-            "ignored",
+            "ignored. Specify it only once",
         )

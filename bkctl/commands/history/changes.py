@@ -281,7 +281,11 @@ def _write_files(
         files.write(batches)
         document = files.finish(history, ddl)
     for column in sorted(files.widened):
-        log.warning("note", f"{column} has values that need a wider Parquet type in some files")
+        log.warning(
+            "note",
+            f"{column} has values that need a wider Parquet type in some files; read the files "
+            "with a tool that merges their schemas, or use --format csv",
+        )
     if as_json:
         print_json(document)
     else:

@@ -103,7 +103,7 @@ class Selection(OptionGroup, frozen=True, dict=True):
             raise UsageError(
                 f"{'--txn' if self.start_ts is None else '--start-ts'} {start} "
                 f"({format_ts(start)}) is later than --end-ts {self.end_ts} "
-                f"({format_ts(self.end_ts)})"
+                f"({format_ts(self.end_ts)}); specify a later --end-ts, or omit it"
             )
         return start
 

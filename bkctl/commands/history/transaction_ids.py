@@ -56,11 +56,16 @@ def _read(value: str) -> str:
             return decode_text(read_small(value[1:], _MAX_BYTES, waits=True))
         data = sys.stdin.buffer.read(_MAX_BYTES + 1) if sys.stdin else b""
         if len(data) > _MAX_BYTES:
-            raise UsageError(f"--txn {value}: the list has more than {_MAX_BYTES:,} bytes")
+            raise UsageError(
+                f"--txn {value}: the list has more than {_MAX_BYTES:,} bytes; split it into "
+                "several files"
+            )
         return decode_text(data)
     except (OSError, ValueError) as e:
         why = os_error_reason(e) if isinstance(e, OSError) else "it is not text in UTF-8 or UTF-16"
-        raise UsageError(f"--txn {value}: cannot read the list of transactions: {why}") from None
+        raise UsageError(
+            f"--txn {value}: cannot read the list of transactions: {why}; check the path after @"
+        ) from None
 
 
 def _ids_in(text: str, source: str) -> set[int]:
@@ -90,5 +95,8 @@ def _ids_in(text: str, source: str) -> set[int]:
                 "one ID on each line, or lines of the listing of bkctl changes"
             )
     if not ids:
-        raise UsageError(f"{source}: the list has no transaction IDs")
+        raise UsageError(
+            f"{source}: the list has no transaction IDs; write one ID on each line, as bkctl "
+            "changes lists them"
+        )
     return ids

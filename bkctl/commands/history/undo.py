@@ -127,7 +127,11 @@ def undo(
         if not plan.counts and not plan.left_out:
             log.info("summary", "no selected row differs between the two times")
         elif all_or_nothing and not plan.is_exact:
-            log.warning("note", "nothing was changed, because not all rows can be reverted")
+            log.warning(
+                "note",
+                "nothing was changed, because not all rows can be reverted; see the reasons "
+                "above, and select fewer rows with --filter or --txn",
+            )
         elif not apply:
             log.info("summary", "nothing was changed; add --apply to run the statements")
         if not plan.is_exact or plan.remaining:
@@ -181,7 +185,7 @@ def _make_plan(
         if end_ts > history.end_ts and not history.is_net:
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
-                f"{history.end_ts} ({format_ts(history.end_ts)})"
+                f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
             )
         request = UndoRequest(selection.txns, end_ts, overwrite)
         plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)

@@ -30,7 +30,10 @@ def check_page(path: Path | None) -> None:
     try:
         check_replaceable(path)
     except OSError as e:
-        raise UsageError(f"--html {path}: cannot be written ({os_error_reason(e)})") from None
+        raise UsageError(
+            f"--html {path}: cannot be written ({os_error_reason(e)}); specify a file in an "
+            "existing, writable directory"
+        ) from None
 
 
 def write_page(path: Path, page: str) -> None:
@@ -43,4 +46,7 @@ def write_page(path: Path, page: str) -> None:
     try:
         replace_file(path, page.encode(), 0o666 & ~umask)
     except OSError as e:
-        raise StorageError(f"--html {path}: cannot be written ({os_error_reason(e)})") from None
+        raise StorageError(
+            f"--html {path}: cannot be written ({os_error_reason(e)}); specify a file in an "
+            "existing, writable directory"
+        ) from None

@@ -109,7 +109,7 @@ def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
     if last and last <= first:
         raise UsageError(
             f"--end-key {last.hex().upper()} is not after --start-key {first.hex().upper()}, so "
-            "the key range is empty; the end key is exclusive"
+            "the key range is empty; the end key is exclusive, so specify a later --end-key"
         )
     return first, last
 

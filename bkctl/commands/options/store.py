@@ -266,5 +266,8 @@ def _matches(name: str, text: str | Path) -> list[Path]:
         return [Path(text)]
     found = [Path(each) for each in sorted(glob.glob(text)) if Path(each).is_dir()]
     if not found:
-        raise UsageError(f"{name} {text}: no directory matches the pattern")
+        raise UsageError(
+            f"{name} {text}: no directory matches the pattern; check the path, and that this user "
+            "may list it"
+        )
     return found

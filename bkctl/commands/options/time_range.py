@@ -79,8 +79,8 @@ class Window(OptionGroup, frozen=True, dict=True):
         end = self.end if end is None else end
         if self.start > end:
             raise UsageError(
-                f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts "
-                f"{end} ({format_ts(end)})"
+                f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts {end} "
+                f"({format_ts(end)}); specify an earlier --start-ts or a later --end-ts"
             )
 
     def explain_end(self) -> None:
@@ -99,7 +99,8 @@ class Window(OptionGroup, frozen=True, dict=True):
                 (
                     f"--end-ts {self.end} ({format_ts(self.end)}) is in the future: this machine's "
                     f"clock shows {format_ts(compose(int(now * 1000)))}. Later commits will be "
-                    "missing from this backup, and --incremental will not use it as a base"
+                    "missing from this backup, and --incremental will not use it as a base. "
+                    "Correct the clock, or omit --end-ts"
                 ),
             )
 

@@ -19,6 +19,6 @@ def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> Storage
 
     spec = parse_storage(url)
     for name in spec.passed_over:
-        message = f"{spec.display}: ignoring the unsupported URL parameter {name}"
+        message = f"{spec.display}: ignoring the unsupported URL parameter {name}; remove it"
         log.warning("storage_option", message)
     return replace(spec, meta_cipher=meta_cipher)

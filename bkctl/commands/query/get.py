@@ -169,7 +169,11 @@ def _warn_if_uncertain(reader: ChainReader, raw_key: bytes) -> None:
     from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
     for each in reader.uncertain(KeySet.of([KeyRange(raw_key, raw_key + b"\0")])):
-        log.warning("note", f"the key is uncertain, so the answer may be wrong: {each.reason}")
+        log.warning(
+            "note",
+            f"the key is uncertain, so the answer may be wrong: {each.reason}. Compare it with "
+            "another backup if you have one",
+        )
 
 
 def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:

@@ -117,7 +117,8 @@ def regions(
     openings = access.openings(db)
     if len(openings) > 1 and store_id is not None:
         raise UsageError(
-            "--store-id applies to a single store and cannot be used with several --db stores"
+            "--store-id applies to a single store and cannot be used with several --db stores; "
+            "remove it"
         )
     if show_raft:
         _show_raft(openings, access.allow_minority, output.json)
@@ -220,7 +221,7 @@ def _replicas(
         if not replicas:
             raise SourceError(
                 f"{stores.path}: cannot show the Raft status, because no Raft log was read from "
-                "this store"
+                "this store; specify the log with --raft-dir, and do not use --raft-log ignore"
             )
     return replicas
 

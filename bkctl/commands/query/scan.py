@@ -134,7 +134,11 @@ def scan(
             log.warning("note", f"{more:,} more key ranges are uncertain; see bkctl show --json")
         if missing := found.not_covered():
             found.load_names(missing.ranges[0].start_key, missing.ranges[0].end_key)
-            log.warning("not_covered", f"no backup in the chain covers keys {missing}")
+            log.warning(
+                "not_covered",
+                f"no backup in the chain covers keys {missing}, so they are not shown; use "
+                "another backup for them",
+            )
         if found.lost or uncertain:
             raise typer.Exit(_PARTIAL)
         if missing:

@@ -153,7 +153,8 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         log.warning("gaps", f"some keys are not merged: {hole}")
     if result.chain.uncovered:
         message = (
-            f"no backup in the chain covers keys {result.chain.uncovered}, so they are not merged"
+            f"no backup in the chain covers keys {result.chain.uncovered}, so they are not merged; "
+            "take a new full backup to include them"
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(

@@ -394,11 +394,15 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     for hole in plan.holes:
         log.warning("gaps", f"some keys are not restored: {hole}")
     if plan.uncovered:
-        message = f"the backup never covered keys {plan.uncovered}, so they are not restored"
+        message = (
+            f"the backup never covered keys {plan.uncovered}, so they are not restored; "
+            "use another backup for them"
+        )
         log.warning("gaps", message, gaps=len(plan.uncovered.ranges))
     if plan.chain[-1].facts.is_lacking and not (plan.holes or plan.uncovered):
         message = (
-            f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged"
+            f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged; "
+            "use another backup if you have one"
         )
         log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
@@ -407,7 +411,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
             "limited",
             (
                 f"backup {plan.chain[-1].name} is limited to keys {keys}, so no other keys are "
-                "restored"
+                "restored; restore them from another backup if you need them"
             ),
         )
 

@@ -62,7 +62,10 @@ def put_back(
     finally:
         line.close()
     if result.uncovered:
-        message = f"the backup does not cover keys {result.uncovered}, so they are left unchanged"
+        message = (
+            f"the backup does not cover keys {result.uncovered}, so they are left unchanged; "
+            "use another backup for them"
+        )
         log.warning("gaps", message, gaps=len(result.uncovered.ranges))
     document = _document(request, result, dry_run=dry_run)
     tasks.record_result(document, name=result.backups[-1])

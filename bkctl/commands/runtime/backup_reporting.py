@@ -134,7 +134,11 @@ class Watch:
             write_metrics(path, metrics.render(before) + others)
         except OSError as e:
             reason = e.strerror or e
-            log.warning("metrics_file", f"--metrics-file {path}: cannot be written ({reason})")
+            log.warning(
+                "metrics_file",
+                f"--metrics-file {path}: cannot be written ({reason}); check that its directory "
+                "exists and is writable",
+            )
 
 
 @contextlib.contextmanager

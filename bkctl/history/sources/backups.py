@@ -69,7 +69,10 @@ def backup_history(
 def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
     metas = old.newest[1], new.newest[1]
     if any(meta.is_raw_kv for meta in metas):
-        raise UsageError(f"{url}: cannot list the changes of RawKV backups, which have no rows")
+        raise UsageError(
+            f"{url}: cannot list the changes of RawKV backups, which have no rows; read their "
+            "keys with bkctl scan"
+        )
     if new.end_ts <= old.end_ts:
         raise UsageError(
             f"{url}: no backup ends within the time range, so there is nothing to compare with "
@@ -78,7 +81,7 @@ def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
     if len({meta.cluster_id for meta in metas} - {0}) > 1:
         raise UsageError(
             f"{url}: cannot compare {_describe(old)} with {_describe(new)}: they are backups of "
-            "different clusters"
+            "different clusters; specify a repository with the backups of one cluster"
         )
 
 

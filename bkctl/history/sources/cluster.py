@@ -197,7 +197,8 @@ def cluster_history(
         if (version := api_version_of(pd)) not in (None, API_V1):
             raise UsageError(
                 f"--pd {endpoints}: cannot read changes from a cluster with API "
-                f"{API_NAMES[version]}; only API V1 is supported"
+                f"{API_NAMES[version]}; only API V1 is supported, so read the data with bkctl "
+                "export or bkctl scan instead"
             )
         settled = take_settled_tso(endpoints, tls, notify, not_before=end_ts or start_ts)
         if settled is None:

@@ -43,7 +43,10 @@ def holding_gc(pd: PdClient, start_ts: int, notify: Callable[[str], None]) -> It
                 pd.hold_gc(service, start_ts, HELD_SECONDS)
             except ClusterError as e:
                 if not ended.is_set():
-                    notify(f"cannot renew the service GC safe point in PD: {e}")
+                    notify(
+                        f"cannot renew the service GC safe point in PD: {e}. If this lasts, GC "
+                        "may remove the versions that are being read; check that PD is reachable"
+                    )
 
     check_safe_point(pd.gc_safe_point(), start_ts)
     check_safe_point(pd.hold_gc(service, start_ts, HELD_SECONDS), start_ts)
@@ -59,5 +62,6 @@ def holding_gc(pd: PdClient, start_ts: int, notify: Callable[[str], None]) -> It
             pd.hold_gc(service, start_ts, 0)
         except ClusterError as e:
             notify(
-                f"cannot remove the service GC safe point, which expires in {HELD_SECONDS} s: {e}"
+                f"cannot remove the service GC safe point, which expires in {HELD_SECONDS} s: "
+                f"{e}. No action is needed"
             )

@@ -59,7 +59,8 @@ class StoreSnapshots:
             if ident.api_version != API_V1:
                 raise UsageError(
                     f"{opened.stores.path}: cannot read changes from a store with API "
-                    f"{API_NAMES[ident.api_version]}; only API V1 is supported"
+                    f"{API_NAMES[ident.api_version]}; only API V1 is supported, so read the data "
+                    "with bkctl export or bkctl scan instead"
                 )
             # Plan a full read: a key's value before the time range can be in any SST file.
             scope, store_id = replace(request.scope, start_ts=0), request.store_id or ident.store_id

@@ -127,7 +127,8 @@ def read_chain(
     if backups[0].facts.is_partial:
         raise UsageError(
             f"{storage.url}: cannot merge: backup {backups[0].name} is partial because its store "
-            "was corrupt, and the merged backup would appear complete although keys are missing"
+            "was corrupt, and the merged backup would appear complete although keys are missing; "
+            "take a new full backup instead"
         )
     loaded, findings = load_checked_chain(storage, backups)
     links = loaded.backups
@@ -201,7 +202,8 @@ def _raw_column_family(storage: Storage, links: Sequence[LoadedBackup]) -> str:
     if len(families) > 1:
         raise UsageError(
             f"{storage.url}: cannot merge a chain that has RawKV data of several column families "
-            f"({', '.join(sorted(families))})"
+            f"({', '.join(sorted(families))}); keep the backups unmerged, or take a new full "
+            "backup"
         )
     return next(iter(families), DEFAULT)
 

@@ -159,7 +159,10 @@ class BackupDir:
     def save_file(self, file_name: str, path: Path) -> None:
         """Move a finished local file into the backup under `file_name`."""
         if "/" in file_name or file_name in _OWN_NAMES:
-            raise StorageError(f"{self.where}: {file_name!a} is not a valid name for a backup file")
+            raise StorageError(
+                f"{self.where}: {file_name!a} is not a valid name for a backup file; check the "
+                "backup with bkctl verify"
+            )
         self._storage.save_file(self.object_name(file_name), path)
 
     def write_index(self, file_name: str, data: bytes) -> None:

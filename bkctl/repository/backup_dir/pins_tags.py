@@ -75,7 +75,8 @@ def changed(before: Marks, change: Callable[[Marks], Marks], where: str) -> Mark
     after = change(before)
     if len(after.tags) > MAX_TAGS:
         raise UsageError(
-            f"{where}: cannot add the tags: the backup would have more than {MAX_TAGS} tags"
+            f"{where}: cannot add the tags: the backup would have more than {MAX_TAGS} tags; "
+            "remove some with bkctl tag --remove"
         )
     return after
 

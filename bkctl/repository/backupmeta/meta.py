@@ -206,7 +206,7 @@ def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = Non
         if iv:
             raise CorruptionError(
                 f"{source}: cannot read the backup metadata without a key, because its file "
-                f"{name} is encrypted"
+                f"{name} is encrypted; specify --crypter.method and --crypter.key-file"
             )
         return nullcontext(StoredObject.of_bytes(read_object(name)))
 

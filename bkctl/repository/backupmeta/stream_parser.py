@@ -150,18 +150,21 @@ class _Walk:
         if message.version not in _VERSIONS:
             raise CorruptionError(
                 f"{self._source}: version {message.version} of the format is unknown (bkctl "
-                "supports 0 and 1); the backup is corrupt or was written by a newer program"
+                "supports 0 and 1); the backup is corrupt or was written by a newer program. Use "
+                "a newer bkctl, or restore it with br"
             )
         if message.api_version not in API_NAMES:
             raise CorruptionError(
                 f"{self._source}: unknown API version {message.api_version}; the backup is "
-                "corrupt or was written by a newer program"
+                "corrupt or was written by a newer program. Use a newer bkctl, or restore it "
+                "with br"
             )
         if message.backup_schema_version > _LATEST_SCHEMA_VERSION:
             raise CorruptionError(
                 f"{self._source}: cannot read the backup metadata: the backup requires support "
                 f"for schema version {message.backup_schema_version}, but bkctl supports only up "
-                f"to {_LATEST_SCHEMA_VERSION}; it was probably written by a newer br"
+                f"to {_LATEST_SCHEMA_VERSION}; it was probably written by a newer br. Use a newer "
+                "bkctl, or restore it with br"
             )
         if message.mode != backup_pb2.SCAN:
             raise self._file_mode_error()
@@ -177,7 +180,8 @@ class _Walk:
     def _unknown(self, number: int) -> CorruptionError:
         return CorruptionError(
             f"{self._source}: unknown protobuf field {number}: the metadata is encrypted, "
-            "corrupt, or from a newer program, and may describe data that bkctl cannot read"
+            "corrupt, or from a newer program, and may describe data that bkctl cannot read. "
+            "Specify its key if it is encrypted; otherwise use another copy or a newer bkctl"
         )
 
     def _node(self, stored: StoredObject, start: int, end: int, where: str, depth: int) -> None:

@@ -225,7 +225,8 @@ class Chains:
             raise UsageError(
                 f"{self._where}: no backup ends at {ts} ({format_ts(ts)}) or before it; "
                 + (
-                    f"the earliest ends at {min(ends)} ({format_ts(min(ends))})"
+                    f"the earliest ends at {min(ends)} ({format_ts(min(ends))}), so specify that "
+                    "time or a later one"
                     if ends
                     else "no backup is complete"
                 )

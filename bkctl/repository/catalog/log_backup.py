@@ -71,13 +71,14 @@ def read_log_range(
         raise CorruptionError(
             f"{backup_dir.where}: the log backup has no checkpoint in {CHECKPOINT_FOLDER}, so it "
             "is not known to be complete up to any time; the file is lost, unless the task or a "
-            "copy has just begun"
+            "copy has just begun. Try again later, or use another copy"
         )
     end_ts = max([task_start_ts, *checkpoints])
     if start_ts > end_ts:
         raise CorruptionError(
             f"{backup_dir.where}: br log truncate removed the log before {_time(start_ts)}, which "
-            f"is after its checkpoint {_time(end_ts)}, so it covers no time"
+            f"is after its checkpoint {_time(end_ts)}, so it covers no time. Use a full or "
+            "incremental backup without --log"
         )
     return LogRange(start_ts, end_ts, is_truncated=start_ts > task_start_ts)
 

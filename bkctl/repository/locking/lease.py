@@ -125,7 +125,7 @@ class RepositoryLock:
         dead = parse_holder(seen)
         self._notify(
             f"{self._storage.url}: took over the lock of {dead.describe()}, which is no longer "
-            "running and left its repository lock behind"
+            "running and left its repository lock behind; no action is needed"
         )
         return True
 

@@ -109,8 +109,9 @@ class LogBackup:
         for ts in (through_ts, after_ts):
             if not first <= ts <= last:
                 raise UsageError(
-                    f"{self.where}: the log backup does not reach {'back ' if ts < first else ''}"
-                    f"to {_time(ts)}; it covers {self.range.describe()}"
+                    f"{self.where}: the log backup does not reach "
+                    f"{'back ' if ts < first else ''}to {_time(ts)}; it covers "
+                    f"{self.range.describe()}. Specify a time in that range"
                 )
 
     def is_of_cluster(self, cluster_id: int) -> bool:

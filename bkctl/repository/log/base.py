@@ -39,7 +39,8 @@ def open_base(
             raise UsageError(
                 f"{storage.url}: the log backup needs a transactional backup that ends between "
                 f"the log's start at {format_ts(log.range.start_ts)} and {format_ts(ts)}, but "
-                f"{newest.name} ends at {format_ts(newest.facts.end_ts or 0)}"
+                f"{newest.name} ends at {format_ts(newest.facts.end_ts or 0)}; specify a "
+                "repository with such a backup, or a later time"
             )
         chains = Catalog.of(catalog.url, usable).chains
         chain = catalog.chains.chain_of(chains.find_at(ts, prefer_whole=True, store_id=store_id))

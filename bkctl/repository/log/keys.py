@@ -40,7 +40,8 @@ class LogKeys:
         if method is None or mode is None:
             raise UsageError(
                 f"{where}: the log backup uses an unknown kind of encryption (method "
-                f"{info.method}); bkctl supports AES-CTR and SM4-CTR with a key or a master key"
+                f"{info.method}); bkctl supports AES-CTR and SM4-CTR with a key or a master key, "
+                "so use br restore point"
             )
         if len(info.iv) != IV_SIZE:
             raise CorruptionError(f"its encryption IV has {len(info.iv)} bytes, not {IV_SIZE}")

@@ -106,7 +106,7 @@ class PartReader:
             name = {1: "LZ4", 2: "Snappy"}.get(info.compression_type, info.compression_type)
             raise UsageError(
                 f"{where}: {part.path} has the compression type {name}; bkctl supports zstd and "
-                "no compression"
+                "no compression, so use br restore point"
             )
         cipher = self._keys.cipher(info.encryption, where)
         stored = _Stored(part, read_at, cipher)

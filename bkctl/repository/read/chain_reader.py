@@ -159,7 +159,8 @@ class ChainReader:
         if len(families := {each.cf for each in files}) > 1:
             cf_names = ", ".join(sorted(families))
             raise UsageError(
-                f"{where} cannot be read: it has RawKV data of several column families ({cf_names})"
+                f"{where} cannot be read: it has RawKV data of several column families "
+                f"({cf_names}); restore it with br"
             )
         version, end_ts = meta.api_version, self.end_ts
         return RawSnapshot(layer.backup_dir, files, self.cipher, version, end_ts)

@@ -83,7 +83,9 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
         try:
             meta = backup_dir.read_meta()
         except UsageError as e:
-            raise UsageError(f"{e} (the backup changed while it was being read)") from None
+            raise UsageError(
+                f"{e} (the backup changed while it was being read); run the command again"
+            ) from None
     files = meta.files if meta else ()
     table_format, remark = _table_format(backup_dir, files)
     return BackupDetails(

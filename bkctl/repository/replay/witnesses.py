@@ -95,7 +95,10 @@ def later_backup(
             yield from _backup_commits(readers[0], base, keys, after_ts)
         except (CorruptionError, DamagedBackupError, UsageError) as e:
             failures.append(e)
-            warn(f"cannot check the log against the later backup {name}: {e}")
+            warn(
+                f"cannot check the log against the later backup {name}: {e}. Check that backup "
+                "with bkctl verify"
+            )
 
     return Witness(f"the later backup {name}", commits)
 

@@ -151,7 +151,8 @@ class RestoredDirectory:
             lock = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         except OSError as e:
             raise UsageError(
-                f"{self.path}/{_LOCK}: cannot open RocksDB's lock file: {os_error_reason(e)}"
+                f"{self.path}/{_LOCK}: cannot open RocksDB's lock file: {os_error_reason(e)}; "
+                "check the directory's permissions"
             ) from None
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -219,7 +220,8 @@ def _read(path: Path) -> tuple[RestoredContents, dict[str, _HeldFile]]:
         ) from None
     except OSError as e:
         raise UsageError(
-            f"{path}/{RECORD_NAME}: cannot read the restore record: {os_error_reason(e)}"
+            f"{path}/{RECORD_NAME}: cannot read the restore record: {os_error_reason(e)}; check "
+            "its permissions, or restore into a new directory with --to"
         ) from None
     except ValueError:
         raise UsageError(

@@ -170,7 +170,7 @@ def publish(db_dir: Path, target: TargetDirectory) -> None:
         if e.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
             raise StorageError(
                 f"{path}: another process created or wrote to the target directory during the "
-                "restore; nothing was restored"
+                "restore; nothing was restored. Specify a new directory with --to"
             ) from None
         raise StorageError(
             f"{path}: cannot create the target directory: {os_error_reason(e)}. Check --to"

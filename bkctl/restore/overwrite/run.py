@@ -109,8 +109,9 @@ def put_back(
         hold = stack.enter_context(GcHold(OnlineCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
             warn(
-                f"the backup was taken from cluster {chain.newest[1].cluster_id}, but is "
-                f"being restored into cluster {pd.cluster_id}"
+                f"the backup was taken from cluster {chain.newest[1].cluster_id}, but is being "
+                f"restored into cluster {pd.cluster_id}; if that is not intended, interrupt the "
+                "restore and check --pd"
             )
         run = _OverwriteRun(request, chain, pd, warn, advance)
         hold.begin(pd.cluster_id, 0, run.ts)

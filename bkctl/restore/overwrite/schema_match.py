@@ -53,7 +53,8 @@ class OverwriteScope(Struct, frozen=True):
             )
             if schema_change:
                 raise ClusterError(
-                    f"table {table.full_name} was changed during the restore: {schema_change}"
+                    f"table {table.full_name} was changed during the restore: {schema_change}; "
+                    "stop DDL on this table, and run the command again"
                 )
 
 
@@ -85,8 +86,8 @@ def find_overwrite_scope(
     ]
     if not backup_tables and (wanted is not None or not others):
         raise UsageError(
-            "nothing to restore: the backup has no table that matches the requested key "
-            "range and filter"
+            "nothing to restore: the backup has no table that matches the requested key range "
+            "and filter; check --filter, --start-key and --end-key"
         )
     found = SchemaReader(now.pairs)
     by_id = {table.id: table for table in found.all_tables()}

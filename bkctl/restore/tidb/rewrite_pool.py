@@ -86,7 +86,10 @@ class RewritePool:
         """
         for event in self._pool.wait(_POLL_SECONDS):
             if isinstance(event, JobLost):
-                raise WorkerDiedError(f"cannot rewrite a table under its new IDs: {event.reason}")
+                raise WorkerDiedError(
+                    "cannot convert a table's rows to its new table ID in the cluster: "
+                    f"{event.reason}"
+                )
             if not isinstance(event, Emitted):
                 continue
             message = event.event

@@ -467,6 +467,6 @@ def _check_has_tables(reader: ChainReader) -> None:
     _, meta = reader.newest
     if meta.is_raw_kv or meta.api_version == API_V2:
         raise UsageError(
-            "cannot restore with --tidb: the backup contains RawKV or API V2 data, and "
-            "--tidb supports only TiDB tables in API V1"
+            "cannot restore with --tidb: the backup contains RawKV or API V2 data, and --tidb "
+            "supports only TiDB tables in API V1; remove --tidb"
         )

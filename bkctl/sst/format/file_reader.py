@@ -86,7 +86,10 @@ class FileReader:
 def _failure(path: Path | str, action: str, error: OSError) -> BkctlError:
     if error.errno in SHORTAGE_ERRNOS | DENIED_ERRNOS:
         return read_failure(f"{path}:", error)
-    return StorageError(f"{path}: cannot be {action}: {os_error_reason(error)}")
+    return StorageError(
+        f"{path}: cannot be {action}: {os_error_reason(error)}; check the file's permissions and "
+        "its disk"
+    )
 
 
 class CachedReader:

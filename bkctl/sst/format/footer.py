@@ -210,7 +210,8 @@ def _with_context(raw: bytes, offset: int, version: int, checksum_type: Checksum
     start = offset - BLOCK_TRAILER_SIZE - size
     if start < 0:
         raise CorruptionError(
-            f"the SST file is corrupt: a metaindex of {size} bytes does not fit in the file"
+            f"the SST file is corrupt: a metaindex (the list of its metadata blocks) of {size} "
+            "bytes does not fit in the file"
         )
     flaws = (
         ("the SST file may be corrupt: the footer's padding is not zero",)

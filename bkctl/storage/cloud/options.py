@@ -83,7 +83,7 @@ def ca_option(spec: StorageSpec) -> str:
     if ca_file is not None and not os.path.isfile(ca_file):
         raise UsageError(
             f"{spec.display}: the file {ca_file} in the option ca does not exist or is not a "
-            "regular file"
+            "regular file; specify the path of a PEM certificate"
         )
     variables = map(os.environ.get, ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"))
     for path in (ca_file, *variables, *_SYSTEM_CA_FILES):

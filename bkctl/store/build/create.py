@@ -90,7 +90,8 @@ class NewStore:
             path.mkdir(FOLDER_MODE)
         except OSError as e:
             raise StorageError(
-                f"{path}: cannot create the store directory ({os_error_reason(e)})"
+                f"{path}: cannot create the store directory ({os_error_reason(e)}); check the "
+                "permissions and free space of its parent directory"
             ) from None
         try:
             self._db: Rdict | None = Rdict(

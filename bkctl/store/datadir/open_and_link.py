@@ -122,8 +122,8 @@ def link_open(link: Path, descriptor: int, original: Path) -> None:
     except OSError as e:
         if e.errno in (errno.EXDEV, errno.EPERM):
             raise SourceError(
-                f"{link.name}: cannot link the file into the store snapshot without /proc; set "
-                "--work-dir to a directory on the store's file system"
+                f"{link.name}: cannot keep the store's file open for reading, because /proc is "
+                "not mounted; set --work-dir to a directory on the store's file system"
             ) from None
         raise
 

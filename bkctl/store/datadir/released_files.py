@@ -98,7 +98,8 @@ def released_error(folder: Path) -> ShortageError:
             kind = TempSpaceError if (folder / _STOPPED).exists() else LowSpaceError
             return kind(os.fsdecode(reason))
     return LowSpaceError(
-        "the store snapshot has released a file that TiKV had deleted, to free its disk space"
+        "bkctl closed a file that TiKV had deleted but that was still needed, because the "
+        "store's volume is low on space; free some space there, and run the command again"
     )
 
 

@@ -116,7 +116,7 @@ def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
         method_name = "none" if method is None else ascii(method[:40].decode("utf-8", "replace"))
         raise SourceError(
             f"{path}: cannot decrypt the file: bkctl does not support the encryption method "
-            f"{method_name}"
+            f"{method_name}; use a newer bkctl, or back up the running cluster with br"
         )
     nonce, tag = metadata.get("iv", b""), metadata.get("aes_gcm_tag", b"")
     if len(nonce) != _NONCE_SIZE or len(tag) != _TAG_SIZE:

@@ -157,8 +157,8 @@ class FileDictionary:
             ) from None
         if has_unknown_fields(dictionary):
             raise SourceError(
-                f"{self.path}: the file dictionary has fields that bkctl does not know; it "
-                "was probably written by a newer TiKV"
+                f"{self.path}: the file dictionary has fields that bkctl does not know; it was "
+                "probably written by a newer TiKV, so use a newer bkctl"
             )
         self._infos = {n: info.SerializeToString() for n, info in dictionary.files.items()}
         self._read_to = HEADER_SIZE + header.size

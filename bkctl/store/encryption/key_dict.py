@@ -54,7 +54,7 @@ class KeyDictionary:
         if method_name is None:
             raise SourceError(
                 f"{name}: cannot decrypt the file: bkctl does not support TiKV's encryption "
-                f"method {method}"
+                f"method {method}; use a newer bkctl, or back up the running cluster with br"
             )
         if key_id not in self._keys:  # a running store may have added the key since the last read
             self._keys = self._read()

@@ -49,7 +49,8 @@ def read_master_key(path: Path, warn: Warn) -> MasterKey:
     if len(key) != KEY_SIZE:
         raise SourceError(
             f"{path}: invalid master key file: expected {2 * KEY_SIZE} hexadecimal digits, the "
-            "format that TiKV uses"
+            "format that TiKV uses; specify the file that security.encryption.master-key.path "
+            "names in TiKV's configuration"
         )
     _check_mode(path, mode, "master key", warn)
     return MasterKey(path, key)

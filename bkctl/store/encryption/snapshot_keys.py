@@ -40,7 +40,8 @@ def decode_keys(content: bytes) -> dict[str, FileKey]:
     key_dict_end = _LENGTH_SIZE + int.from_bytes(content[:_LENGTH_SIZE], "little")
     if len(content) < key_dict_end:
         raise CorruptionError(
-            "cannot read the encryption keys of the store snapshot: the data is truncated"
+            "cannot read bkctl's temporary copy of the store's encryption keys: the data is "
+            "truncated; run the command again"
         )
     key_dict = parse(encryptionpb_pb2.KeyDictionary, content[_LENGTH_SIZE:key_dict_end])
     file_dict = parse(encryptionpb_pb2.FileDictionary, content[key_dict_end:])

@@ -56,7 +56,8 @@ class Renames(Struct, frozen=True):
             )
             if is_known:
                 raise UsageError(
-                    f"--rename {text!a}: an earlier --rename already renames this table or database"
+                    f"--rename {text!a}: an earlier --rename already renames this table or "
+                    "database; remove one of the two"
                 )
             if table:
                 tables[database.lower(), table.lower()] = (new_database, new_table)
@@ -78,13 +79,14 @@ class Renames(Struct, frozen=True):
         for name in self.tables:
             if name not in selected:
                 raise UsageError(
-                    f"--rename {'.'.join(name)}: no such table is among the tables selected "
-                    "for restore"
+                    f"--rename {'.'.join(name)}: no such table is among the tables selected for "
+                    "restore; check the name and --filter"
                 )
         for database in self.databases:
             if database not in databases:
                 raise UsageError(
-                    f"--rename {database}: no table of this database is selected for restore"
+                    f"--rename {database}: no table of this database is selected for restore; "
+                    "check the name and --filter"
                 )
         seen: set[TableName] = set()
         for name in selected:

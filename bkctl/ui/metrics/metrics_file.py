@@ -39,7 +39,8 @@ def check_metrics_file(path: Path) -> None:
         check_replaceable(path)
     except OSError as e:
         raise UsageError(
-            f"--metrics-file {path}: cannot be written ({os_error_reason(e)})"
+            f"--metrics-file {path}: cannot be written ({os_error_reason(e)}); specify a file in "
+            "an existing, writable directory"
         ) from None
 
 

@@ -68,7 +68,10 @@ def set_log_file(path: Path | None) -> None:
         _CurrentLog.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     except (OSError, ValueError) as e:
         reason = getattr(e, "strerror", None) or e
-        raise UsageError(f"--log-file {path} cannot be written: {reason}") from None
+        raise UsageError(
+            f"--log-file {path} cannot be written: {reason}; specify a file in an existing, "
+            "writable directory"
+        ) from None
 
 
 def is_kept() -> bool:
@@ -87,7 +90,10 @@ def record(line: str) -> None:
     except OSError as e:
         path = _CurrentLog.path
         set_log_file(None)
-        warning("log_file", f"--log-file {path}: cannot be written any more ({e.strerror})")
+        warning(
+            "log_file; check the free space on its volume",
+            f"--log-file {path}: cannot be written any more ({e.strerror})",
+        )
 
 
 def is_json() -> bool:

@@ -211,7 +211,7 @@ def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
 
 @pytest.mark.parametrize(
     ("times", "message"),
-    [(1, "nothing holds back GC.*run the command again"), (4, "4 snapshots in a row")],
+    [(1, "nothing holds back GC.*run the command again"), (4, "4 times in a row")],
 )
 def test_opening_is_not_repeated_without_gc_held_or_without_end(
     times: int, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -285,4 +285,4 @@ def test_ranges_shrink_and_the_run_ends_if_new_snapshots_bring_no_progress() -> 
     renewals = Renewals(lambda message: None, has_plain_keys=False)
     result = continue_after_release(again([], 0), again, renewals)
     assert asked == [0, 4, 16, 16, 64, 256, 1024]
-    assert ["4 snapshots in a row" in each.message for each in result.failures] == [True]
+    assert ["4 times in a row" in each.message for each in result.failures] == [True]

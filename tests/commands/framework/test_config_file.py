@@ -153,7 +153,8 @@ def test_invalid_utf8_is_refused() -> None:
     outcome = bkctl("ranges")
     assert (outcome.code, outcome.stderr) == (
         2,
-        "bkctl: bkctl.toml: the configuration file is not UTF-8, which TOML requires\n",
+        "bkctl: bkctl.toml: the configuration file is not UTF-8, which TOML requires; "
+        "save it as UTF-8\n",
     )
 
 

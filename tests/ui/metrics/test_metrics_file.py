@@ -62,7 +62,7 @@ def test_an_unwritable_path_is_refused_with_the_reason(
 ) -> None:
     (tmp_path / "file").touch()
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(UsageError, match=f"^--metrics-file .*: cannot be written \\({reason}\\)$"):
+    with pytest.raises(UsageError, match=f"^--metrics-file .*: cannot be written \\({reason}\\); "):
         check_metrics_file(tmp_path / place)
     with pytest.raises(OSError, match=reason):
         write_metrics(tmp_path / place, b"a 1\n")

@@ -1,0 +1,69 @@
+"""Test the general remedies of errors that end a command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bkctl.commands.runtime import remedies
+from bkctl.errors import (
+    BkctlError,
+    ClusterError,
+    CorruptionError,
+    DamagedBackupError,
+    UsageError,
+    WorkerDiedError,
+)
+from tests.support.console import bkctl
+
+BAD = CorruptionError("000012.sst: bad block")
+
+
+@pytest.mark.parametrize(
+    ("error", "command", "options", "remedy"),
+    [
+        (BAD, "backup", "db storage", remedies.CORRUPT_STORE),
+        (BAD, "export", "db", remedies.CORRUPT_STORE),
+        (BAD, "export", "storage", remedies.CORRUPT_BACKUP),
+        (BAD, "copy", "", remedies.CORRUPT_BACKUP),
+        (BAD, "restore", "storage log_url", remedies.CORRUPT_LOG),
+        (BAD, "verify", "storage against", remedies.CORRUPT_DATA),
+        (BAD, "doctor", "db", remedies.CORRUPT_DATA),
+        (DamagedBackupError("no file"), "backup", "db storage", remedies.CORRUPT_BACKUP),
+        (WorkerDiedError("killed"), "restore", "storage", remedies.LOST_WORKER),
+        (ClusterError("no leader"), "undo", "", remedies.CLUSTER_FAILURE),
+    ],
+)
+def test_the_class_and_the_input_select_the_remedy(
+    error: BkctlError, command: str, options: str, remedy: str
+) -> None:
+    params = dict.fromkeys(options.split(), "given")
+    assert remedies.with_remedy(error, command, params) == f"{error}. {remedy}"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        CorruptionError("CURRENT is missing; use --skip-damaged"),
+        CorruptionError("the MANIFEST is lost; to rebuild it, use --recovery rebuild"),
+        ClusterError("cannot disable TTL. Do not start TiDB yet; repeat the command"),
+        UsageError("--jobs must be positive"),
+    ],
+)
+def test_a_specific_remedy_gets_no_second_one(error: BkctlError) -> None:
+    assert remedies.with_remedy(error, "backup", {"skip_damaged": False}) == str(error)
+
+
+def test_a_command_says_that_it_lacks_the_advised_option(tmp_path: Path) -> None:
+    (tmp_path / "CURRENT").write_text("nonsense\n")
+    done = bkctl("regions", "--db", tmp_path)
+    assert done.code == 1
+    assert done.stderr.endswith(f"MANIFEST. {remedies.NO_SALVAGE}\n")
+
+
+def test_a_command_that_has_the_advised_option_adds_nothing(tmp_path: Path) -> None:
+    (tmp_path / "CURRENT").write_text("nonsense\n")
+    done = bkctl("backup", "--db", tmp_path, "--storage", "noop://")
+    assert done.code == 1
+    assert done.stderr.endswith("use --skip-damaged to read the newest valid MANIFEST\n")
