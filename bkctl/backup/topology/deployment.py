@@ -48,7 +48,6 @@ class DeploymentRequest(Struct, frozen=True):
     - `resources`: returns the Dask resources of a host's worker, given the host and its core count.
     - `environment`: environment variables for the workers.
     - `relay`: the server through which the workers can reach directories on this machine.
-    - `inform`: called with a message when bkctl is copied to a host.
     """
 
     hosts: Sequence[Host]
@@ -58,7 +57,6 @@ class DeploymentRequest(Struct, frozen=True):
     environment: Mapping[str, str]
     work_dir: Path | None
     relay: RelayServer
-    inform: Callable[[str], None] = lambda message: None
 
 
 class Deployment(Struct, frozen=True):
@@ -89,7 +87,7 @@ class _Session:
             self.failure = e
         except asyncio.TimeoutError:
             self.failure = HostDownError(f"SSH does not answer within {REPLY_SECONDS:.0f} s")
-        except (OSError, asyncssh.Error) as e:
+        except (OSError, asyncssh.Error, asyncssh.ChannelListenError) as e:
             self.failure = HostDownError(f"the SSH session failed: {e}")
 
     async def check(self, installer: Installer) -> None:
@@ -230,7 +228,7 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
     async def start() -> None:
         starting.extend(filter(None, [asyncio.current_task()]))
         cluster.scheduler.http_server.stop()  # Dask's HTTP server has no authentication
-        await _prepare(sessions, Installer(request.work_dir, request.inform))
+        await _prepare(sessions, Installer(request.work_dir, request.ssh.login.on_install))
         for session in sessions:
             if session.failure is None:
                 options = {"session": session, "credentials": credentials}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from msgspec import Struct
@@ -22,6 +23,7 @@ class Login(Struct, frozen=True):
     - `accepts_new_hosts`: whether the key of an unknown host is trusted and recorded.
     - `program`: the path of bkctl on the hosts, or None to search the usual places.
     - `may_install`: whether bkctl may be copied to a host that does not have this version.
+    - `on_install`: called with a message before each copy.
     """
 
     user: str
@@ -30,6 +32,7 @@ class Login(Struct, frozen=True):
     accepts_new_hosts: bool = False
     program: str | None = None
     may_install: bool = True
+    on_install: Callable[[str], None] = lambda _: None
 
     @property
     def known_hosts_file(self) -> Path:

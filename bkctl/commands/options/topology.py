@@ -107,8 +107,8 @@ class TopologyOptions(OptionGroup, frozen=True):
             metavar="PATH",
             help=(
                 "Path of the bkctl program on the stores' hosts; nothing is copied then. Default: "
-                "search PATH, /opt/bkctl/bin, ~/.local/bin and the directory that it has on this "
-                "machine."
+                "search PATH, /opt/bkctl/bin, ~/.local/bin and the path of this machine's "
+                "virtual environment."
             ),
         ),
     ] = None
@@ -164,6 +164,7 @@ class TopologyOptions(OptionGroup, frozen=True):
             self.ssh_accept_new,
             self.remote_bkctl,
             may_install=not self.no_remote_install and self.remote_bkctl is None,
+            on_install=lambda message: log.info("remote_install", message),
         )
         return RemoteCluster(topology, login, jobs, work_dir)
 

@@ -14,6 +14,7 @@ import pytest
 from bkctl import __version__
 from bkctl.backup.topology import deployment, installation, protocol, single_files
 from bkctl.backup.topology.login import Login
+from bkctl.backup.topology.single_files import search_directories
 from bkctl.backup.topology.ssh import SshClient
 from bkctl.backup.topology.topology_file import read_topology
 from bkctl.errors import UsageError
@@ -68,7 +69,7 @@ class Site:
         key, known = self.hosts.cluster_dir / "ssh" / "id_rsa", self.folder / "known"
         ssh = SshClient.load(Login(USER, key, known, accepts_new_hosts=True, **options))
         hosts = read_topology(str(self.hosts.cluster_dir)).hosts
-        request = deployment.DeploymentRequest(hosts, ssh, (), None, {}, work_dir, None, None)
+        request = deployment.DeploymentRequest(hosts, ssh, (), None, {}, work_dir, None)
         sessions = [deployment._Session(host, request) for host in hosts]
         try:
             installer = installation.Installer(work_dir, self.messages.append)
@@ -174,6 +175,16 @@ def test_each_architecture_gets_its_own_file(site):
     assert [copy.read_bytes() for copy in site.copies()] == [file.read_bytes()]
 
 
+def test_the_running_file_and_those_beside_it_are_found(site, monkeypatch):
+    beside = site.build("aarch64")
+    running = site.build().rename(site.folder / "renamed")
+    site.build(build="bb")
+    monkeypatch.setattr(single_files, "search_directories", search_directories)
+    monkeypatch.setattr(sys, "_xoptions", {"bkctl_file": str(running), "bkctl_build": "aa"})
+    found = single_files.find_single_files()
+    assert (found["x86_64"].path, found["aarch64"].path) == (running, beside)
+
+
 @pytest.mark.parametrize(
     ("tool", "output", "cause"),
     [
@@ -270,7 +281,8 @@ def test_one_command_backs_up_hosts_without_bkctl(site, tmp_path):
     site.build(script=f'exec {sys.executable} -m bkctl "$@"\n')
     environment = {"HOME": str(site.hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
     command = ["backup", "--topology", "prod", "--ssh-accept-new", "--storage", tmp_path / "to"]
-    refused = bkctl(*command, "--no-remote-install", env=environment)
+    (config := tmp_path / "bkctl.toml").write_text("no-remote-install = true\n")
+    refused = bkctl(*command, env={**environment, "BKCTL_CONFIG": str(config)})
     assert refused.code == 2
     assert "omit --no-remote-install" in refused.stderr
     done = bkctl(*command, "--end-ts", END_TS, "--json", env=environment)
