@@ -217,7 +217,7 @@ def _find_workers(
             return found
         if time.monotonic() >= until or is_cancelled():
             reason = (
-                "the connection to its host was lost; check that host, and run the command again"
+                "the connection to its host was lost"
                 if missing_store.name
                 else f"no Dask worker of {scheduler.address} can read it; "
                 f"{how_to_start(scheduler.address, missing_store.id)}"

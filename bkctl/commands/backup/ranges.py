@@ -353,7 +353,11 @@ def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -
         message = f"region {mismatch.backup_range.region.id}: {mismatch.kind}: {mismatch.message}"
         log.warning("range_refused", message)
     if len(plan_output.refused) > _MAX_SHOWN:
-        log.warning("range_refused", f"and {len(plan_output.refused) - _MAX_SHOWN:,} more ranges")
+        log.warning(
+            "range_refused",
+            f"and {len(plan_output.refused) - _MAX_SHOWN:,} more ranges cannot be backed up; "
+            "--json lists them",
+        )
     if as_json:
         output.print_json_lists(_lists(plan_output))
     elif as_csv:

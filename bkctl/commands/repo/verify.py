@@ -96,6 +96,10 @@ Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
 failed; 2 no such backup, or invalid option; 5 a backup is corrupt or differs
 from the store; 129/130/143 interrupted.
 """
+_DAMAGE_HINT = (
+    "take a new full backup, and check the storage; to save what can still be read, use bkctl "
+    "export --skip-damaged"
+)
 _MAX_SHOWN = 50
 AGAINST_CLUSTER = "(the topology)"
 BARE_OPTIONS = {"--against": AGAINST_CLUSTER}
@@ -332,6 +336,8 @@ def _record_outcome(found: list[Verification], document: object) -> None:
             bytes_read=each.checked_bytes,
             seconds=each.seconds,
         )
+    if any(each.status == "damaged" for each in found):
+        log.info("notice", _DAMAGE_HINT)
     tasks.record_result(
         document,
         name=found[0].name if len(found) == 1 else "",
@@ -385,7 +391,10 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     try:
         return fetch_gc_safe_point(pd, tls)
     except UsageError as e:
-        options.notify(f"cannot get the GC safe point from PD: {e}")
+        options.notify(
+            f"cannot get the GC safe point from PD: {e}. Check --pd, or specify --gc-safe-point "
+            "instead"
+        )
         return None
 
 

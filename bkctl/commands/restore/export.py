@@ -97,7 +97,7 @@ _SALVAGE_HINT = (
     "use --skip-damaged with --db to export all data that can still be read; bkctl doctor --db "
     "PATH shows what is corrupt"
 )
-_EMPTY = "the export is empty: no rows exist at the selected time"
+_EMPTY = "the export is empty: no rows exist at the selected time; check --at and --filter"
 
 
 class Format(str, Enum):
@@ -477,7 +477,8 @@ def _warn(report: ExportReport) -> None:
         log.warning(
             "minority",
             f"{count:,} {'Region' if count == 1 else 'Regions'} had no Raft quorum (a majority of "
-            "voters), so acknowledged writes may be missing",
+            "voters), so acknowledged writes may be missing; export again with the cluster's "
+            "other stores if you have them",
             regions=count,
         )
     reasons = dict.fromkeys((failure.kind, failure.message) for failure in report.failures)

@@ -91,8 +91,9 @@ def record(line: str) -> None:
         path = _CurrentLog.path
         set_log_file(None)
         warning(
-            "log_file; check the free space on its volume",
-            f"--log-file {path}: cannot be written any more ({e.strerror})",
+            "log_file",
+            f"--log-file {path}: cannot be written any more ({e.strerror}); check the free space "
+            "on its volume",
         )
 
 

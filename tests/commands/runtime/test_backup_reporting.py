@@ -238,6 +238,7 @@ def test_an_unwritable_metrics_file_fails_before_the_backup(night: Night) -> Non
     done = night.run("--name", "b", "--metrics-file", path)
     assert done.code == 2
     line = f"--metrics-file {path}: cannot be written (No such file or directory)"
+    line += "; specify a file in an existing, writable directory"
     assert done.stderr == f"bkctl: {line}\n"
     assert not night.repository.exists()
     which, report, variables = night.heard()
@@ -259,7 +260,8 @@ def test_a_late_metrics_failure_leaves_the_backup_finalized(night: Night) -> Non
     assert (night.repository / "b" / "backupmeta").exists()
     assert err.splitlines()[-1] == (
         f"bkctl: warning: --metrics-file {folder / 'bkctl.prom'}: "
-        "cannot be written (No such file or directory)"
+        "cannot be written (No such file or directory); check that its directory exists and is "
+        "writable"
     )
     assert night.heard()[0] == "success"
 

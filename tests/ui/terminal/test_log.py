@@ -88,5 +88,5 @@ def test_a_full_log_file_is_reported_once(capsys: pytest.CaptureFixture[str]) ->
     log.info("notice", "two")
     assert capsys.readouterr().err == (
         "bkctl: warning: --log-file /dev/full: cannot be written any more "
-        "(No space left on device)\nbkctl: one\nbkctl: two\n"
+        "(No space left on device); check the free space on its volume\nbkctl: one\nbkctl: two\n"
     )
