@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,9 +17,21 @@ from bkctl.process.shortage import os_error_reason
 if TYPE_CHECKING:
     import ssl
 
+_SYSTEM_CA_FILES = (
+    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Alpine, Arch
+    "/etc/pki/tls/certs/ca-bundle.crt",  # Red Hat
+    "/etc/ssl/ca-bundle.pem",  # SUSE
+)
 _MAX_PEM = 4 << 20
 # OpenSSL's X509_V_ERR_...: CERT_NOT_YET_VALID, CERT_HAS_EXPIRED, HOSTNAME and IP_ADDRESS_MISMATCH.
 _SIGNED = (9, 10, 62, 64)
+
+
+def system_ca_file() -> str:
+    """Return the path of the system's CA certificates, or of certifi's if the system has none."""
+    import certifi
+
+    return next(filter(os.path.isfile, _SYSTEM_CA_FILES), None) or certifi.where()
 
 
 class Tls(Struct, frozen=True):
@@ -41,6 +54,10 @@ class Tls(Struct, frozen=True):
         import ssl
 
         context = ssl.create_default_context(cafile=self.ca)
+        defaults = ssl.get_default_verify_paths()
+        # The OpenSSL of the single file does not know where the system keeps its certificates.
+        if not (self.ca or defaults.cafile or defaults.capath):
+            context.load_verify_locations(system_ca_file())
         if self.pair:
             context.load_cert_chain(*self.pair)
         return context

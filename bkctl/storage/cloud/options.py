@@ -12,18 +12,11 @@ from __future__ import annotations
 import os
 from urllib.parse import urlsplit
 
-import certifi
-
 from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
+from bkctl.security import system_ca_file
 from bkctl.storage.cloud.retention import retention_option
 from bkctl.storage.url import StorageSpec
-
-_SYSTEM_CA_FILES = (
-    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Alpine, Arch
-    "/etc/pki/tls/certs/ca-bundle.crt",  # Red Hat
-    "/etc/ssl/ca-bundle.pem",  # SUSE
-)
 
 MAX_CHUNK_SIZE = 1 << 30
 DEFAULT_TIMEOUT = 20.0
@@ -86,10 +79,10 @@ def ca_option(spec: StorageSpec) -> str:
             "regular file; specify the path of a PEM certificate"
         )
     variables = map(os.environ.get, ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"))
-    for path in (ca_file, *variables, *_SYSTEM_CA_FILES):
+    for path in (ca_file, *variables):
         if path and os.path.isfile(path):
             return path
-    return certifi.where()
+    return system_ca_file()
 
 
 def endpoint_option(spec: StorageSpec) -> str | None:
