@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue proto clean
+.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -95,17 +95,22 @@ bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from doc
 reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference
 
-# The CPU architecture of the rescue file: x86_64 or aarch64.
+# The CPU architectures of the single file: x86_64, aarch64 or both.
 MACHINE ?= x86_64
-# Set MINOR to build only for Python 3.MINOR, which takes a fifth of the time and size.
-MINOR ?=
-PEX_VENV := .pex-venv
+# The gzip level. Level 1 builds faster, and gives a larger file.
+LEVEL ?= 6
+RESCUE_VENV := .rescue-venv
 
-rescue:  ## build dist/bkctl.pex, a single file for hosts without network access
-	$(PYTHON) -m venv $(PEX_VENV)
-	$(PEX_VENV)/bin/pip install --quiet 'pex==2.105.2' 'packaging>=24'
-	$(PEX_VENV)/bin/python -m examples.rescue.pack $(MACHINE) dist/bkctl.pex $(addprefix --minor=,$(MINOR))
-	rm -rf $(PEX_VENV)
+$(RESCUE_VENV)/.installed: examples/rescue/tools.txt
+	$(PYTHON) -m venv $(RESCUE_VENV)
+	$(RESCUE_VENV)/bin/pip install --quiet --no-compile --requirement $<
+	touch $@
+
+rescue: $(RESCUE_VENV)/.installed  ## build dist/bkctl-VERSION-MACHINE, one file with its own Python
+	$(RESCUE_VENV)/bin/python -m examples.rescue.pack --level $(LEVEL) $(MACHINE)
+
+rescue-lock: $(RESCUE_VENV)/.installed  ## pin the newest packages for the single file
+	$(RESCUE_VENV)/bin/python -m examples.rescue.lock
 
 # Generated code supports the protobuf runtime of its own major version and of the next one.
 PROTO_VENV := .proto-venv
@@ -120,4 +125,4 @@ proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	rm -rf $(PROTO_VENV)
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(PEX_VENV) dist .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(PROTO_VENV) $(RESCUE_VENV) dist .mypy_cache .pytest_cache .ruff_cache .hypothesis

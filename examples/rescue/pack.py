@@ -1,72 +1,116 @@
-"""Package bkctl and all its extras as one file for hosts without network access (`make rescue`).
+"""Build bkctl, all its extras and CPython as one file (`make rescue`).
 
-The file is a PEX. It contains the wheels for each supported CPython version on one CPU
-architecture, and selects an installed interpreter when it first runs.
+`bkctl/process/single_file.py` describes the file. The layer with CPython and the wheels is cached,
+so that a build after a change in bkctl takes seconds.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import json
+import os
+import platform
+import shutil
 import subprocess
-import sys
-from collections.abc import Sequence
+import tempfile
 from pathlib import Path
-from typing import Any
 
-from packaging.tags import compatible_tags, cpython_tags
+import bkctl
+from examples.rescue import archive, pins, runtime
 
-ROOT = Path(__file__).resolve().parents[2]
-EXTRAS = "s3,azure,dask,cluster,topology,export"
-MINORS = (10, 11, 12, 13, 14)
-"""The minor versions of Python 3 that the file supports by default."""
-GLIBC = 28
-"""The file requires glibc 2.28 or later, because the newest wheels do."""
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "bkctl" / "rescue"
 
 
-def platform(minor: int, machine: str) -> dict[str, Any]:
-    """Return the platform description that `pex` needs for Python 3.`minor` on Linux."""
-    version = (3, minor)
-    linux = [f"manylinux_2_{glibc}_{machine}" for glibc in range(GLIBC, 16, -1)]
-    linux += [f"manylinux2014_{machine}"]
-    tags = [
-        *cpython_tags(version, platforms=linux),
-        *compatible_tags(version, f"cp3{minor}", linux),
-    ]
-    return {
-        "marker_environment": {
-            "implementation_name": "cpython",
-            "implementation_version": f"3.{minor}.0",
-            "os_name": "posix",
-            "platform_machine": machine,
-            "platform_python_implementation": "CPython",
-            "platform_system": "Linux",
-            "python_full_version": f"3.{minor}.0",
-            "python_version": f"3.{minor}",
-            "sys_platform": "linux",
+def compile_bytecode(tree: Path) -> None:
+    """Compile the modules below `tree` with the locked CPython of this machine's architecture."""
+    python = runtime.conda_packages(platform.machine(), CACHE)
+    subprocess.run(
+        [
+            *(python["python"] / f"bin/python{pins.PYTHON}", "-BS", "-Wignore", "-m", "compileall"),
+            *("-q", "--invalidation-mode=unchecked-hash", "-s", tree, tree / "lib"),
+        ],
+        env={
+            "PYTHONHASHSEED": "0",
+            "LD_LIBRARY_PATH": ":".join(str(each / "lib") for each in python.values()),
         },
-        "compatible_tags": [str(tag) for tag in tags],
-    }
+        cwd=tree,
+        check=True,
+    )
 
 
-def command(machine: str, minors: Sequence[int], target: Path) -> list[str]:
-    """Return the `pex` command line that builds the file."""
-    platforms = [json.dumps(platform(minor, machine)) for minor in minors]
-    return [
-        *(sys.executable, "-m", "pex", f"{ROOT}[{EXTRAS}]", "--script", "bkctl"),
-        *("--pip-version", "26.2.1", "--use-pip-config"),
-        *(f"--complete-platform={text}" for text in platforms),
-        # The PEX installs a virtual environment, whose interpreter starts the worker processes.
-        *("--venv", "--sh-boot"),
-        *("--output-file", str(target)),
+def runtime_layer(machine: str, level: int) -> Path:
+    """Return the layer with CPython and the wheels, after building it if it is not cached."""
+    inputs = [
+        *(pins.conda_lock(machine), pins.wheel_lock(machine)),
+        *sorted(pins.HERE.glob("*.py")),
     ]
+    key = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()[:16]
+    layer = CACHE / f"layer-{machine}-{level}-{key}"
+    if layer.exists():
+        return layer
+    with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
+        tree, new = Path(temporary, "tree"), Path(temporary, "layer")
+        minor = runtime.lay_out(machine, tree, CACHE)
+        if minor > pins.GLIBC_MINOR:
+            raise SystemExit(f"a package needs glibc 2.{minor}, not 2.{pins.GLIBC_MINOR}")
+        compile_bytecode(tree)
+        archive.write_layer(tree, new, level)
+        (new / "glibc").write_text(str(minor))
+        for old in CACHE.glob(f"layer-{machine}-{level}-*"):
+            shutil.rmtree(old)
+        return new.rename(layer)
+
+
+def lay_out_bkctl(tree: Path) -> None:
+    """Create the directory `tree` with bkctl and the scripts that start it."""
+    site, payload = tree / runtime.SITE, pins.HERE / "payload"
+    hidden = shutil.ignore_patterns("__pycache__", ".*")
+    shutil.copytree(pins.ROOT / "bkctl", site / "bkctl", ignore=hidden)
+    info = site / f"bkctl-{bkctl.__version__}.dist-info"
+    for source, folder in [
+        (payload / "sitecustomize.py", site),
+        (payload / "check.py", tree / "libexec"),
+        (payload / "python", tree / "bin"),
+        (payload / "bkctl", tree / "bin"),
+        (pins.ROOT / "LICENSE", tree / "licenses/bkctl"),
+    ]:
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, folder)
+    for script in (tree / "bin").iterdir():
+        script.chmod(0o700)
+    info.mkdir()
+    (info / "METADATA").write_text(
+        f"Metadata-Version: 2.1\nName: bkctl\nVersion: {bkctl.__version__}\n"
+    )
+    origin = {"url": "", "vcs_info": {"vcs": "git", "commit_id": bkctl.build_commit()}}
+    (info / "direct_url.json").write_text(json.dumps(origin))
+
+
+def build(machine: str, level: int) -> Path:
+    """Write the file for `machine` to the directory dist, and return its path."""
+    target = pins.ROOT / "dist" / f"bkctl-{bkctl.__version__}-{machine}"
+    target.parent.mkdir(exist_ok=True)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    base = runtime_layer(machine, level)
+    with tempfile.TemporaryDirectory() as temporary:
+        tree, own = Path(temporary, "tree"), Path(temporary, "layer")
+        lay_out_bkctl(tree)
+        compile_bytecode(tree)
+        archive.write_layer(tree, own, level)
+        minor = int((base / "glibc").read_text())
+        archive.write_file(
+            [base, own], target, version=bkctl.__version__, machine=machine, glibc_minor=minor
+        )
+    return target
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("machine", choices=("x86_64", "aarch64"))
-    parser.add_argument("target", type=Path)
-    parser.add_argument("--minor", type=int, action="append", help="only for Python 3.MINOR")
+    parser.add_argument("machines", nargs="+", choices=pins.MACHINES)
+    parser.add_argument("--level", type=int, choices=range(1, 10), default=6, help="gzip's level")
     given = parser.parse_args()
-    given.target.parent.mkdir(exist_ok=True)
-    sys.exit(subprocess.call(command(given.machine, given.minor or MINORS, given.target)))
+    if platform.system() != "Linux" or platform.machine() not in pins.MACHINES:
+        parser.error(f"the build needs Linux on {' or '.join(pins.MACHINES)}")
+    for each in given.machines:
+        print(build(each, given.level).relative_to(pins.ROOT))
