@@ -279,12 +279,17 @@ def _start_scheduler(security: Any) -> Any:
 def _raise_setup_errors(sessions: Sequence[_Session]) -> None:
     """Raise one UsageError for all hosts that need the user's attention.
 
-    Hosts with the same problem are named together.
+    Hosts with the same problem are named together. A host whose instances were all scaled in may
+    have been given up already, so it only counts as down.
     """
     hosts_by_problem: dict[str, list[str]] = {}
     for session in sessions:
-        if isinstance(session.failure, UsageError):
-            host, _, problem = str(session.failure).removeprefix("host ").partition(": ")
+        if not isinstance(session.failure, UsageError):
+            continue
+        host, _, problem = str(session.failure).removeprefix("host ").partition(": ")
+        if all(instance.is_offline for instance in session.host.instances):
+            session.failure = HostDownError(f"it is being scaled in, and {problem}")
+        else:
             hosts_by_problem.setdefault(problem, []).append(host)
     if hosts_by_problem:
         raise UsageError(

@@ -106,7 +106,8 @@ class _HostKeyCheck(asyncssh.SSHClient):
             remove = shlex.join(["ssh-keygen", "-f", str(file), "-R", pattern])
             self.refusal = (
                 f"its SSH host key differs from the one in {file}. If the host "
-                f"was reinstalled, remove the old key with: {remove}"
+                f"was reinstalled, skip it with --exclude-host, or remove the old key with: "
+                f"{remove}"
             )
             return False
         if not login.accepts_new_hosts:

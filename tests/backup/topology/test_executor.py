@@ -18,6 +18,7 @@ import yaml
 from bkctl.backup.dask import open_stores
 from bkctl.backup.dask.remote import RemoteAgent
 from bkctl.backup.topology import executor
+from bkctl.commands.options import topology
 from tests.backup.dask.machines import await_that
 from tests.backup.dask.stores import figures, window_options
 from tests.backup.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
@@ -108,7 +109,7 @@ def test_host_keys_are_checked_before_anything_runs(hosts, tmp_path):
     assert not hosts.commands
 
 
-def test_a_reinstalled_host_can_be_left_out_but_a_quorum_is_required(hosts, tmp_path):
+def test_a_reinstalled_host_is_left_out_but_a_quorum_is_required(hosts, tmp_path, monkeypatch):
     ports = [hosts.add([store]) for store in make_stores(tmp_path)]
     (hosts.home / ".ssh").mkdir()
     old_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
@@ -121,8 +122,10 @@ def test_a_reinstalled_host_can_be_left_out_but_a_quorum_is_required(hosts, tmp_
     assert "skipping TiKV 127.0.0.1:20162" in done.stderr
     assert set(hosts.processes) == set(ports[:2])
 
+    monkeypatch.setattr(topology, "_draining_stores", lambda *_: {"127.0.0.1:20162"})
     refused = run(hosts, *backup, "--name", "alone", "--exclude-host", "127.0.0.1:20161")
     assert refused.code != 0
+    assert "it is being scaled in, and its SSH host key differs" in refused.stderr
     assert "--allow-minority" in refused.stderr
 
 
