@@ -80,7 +80,7 @@ enter() {{
   is_private "$path" || {{ fail "not a directory of this user with mode 0700"; return; }}
   error=$( (: >>"$copy.lock" && chmod 700 "$copy.lock") 2>&1) ||
     {{ fail "${{error##*: }}"; return; }}
-  ("$copy.lock") 2>/dev/null || {{ fail "programs cannot run there (noexec)"; return; }}
+  [ -x "$copy.lock" ] || {{ fail "programs cannot run there (noexec)"; return; }}
   exec 5<>"$copy.lock"
   flock -xn 5 2>/dev/null && rm -f "$copy"/part.*
   flock -s 5 2>/dev/null

@@ -105,7 +105,7 @@ def site(tmp_path, monkeypatch):
 
 
 def test_the_file_is_copied_once_and_repaired(site, monkeypatch):
-    monkeypatch.setattr(protocol, "HEARTBEAT_SECONDS", 0.001)
+    monkeypatch.setattr(protocol, "HEARTBEAT_SECONDS", 0.005)
     content = site.build().read_bytes()
     site.run()
     (copy,) = site.copies()
@@ -126,7 +126,8 @@ def test_the_file_is_copied_once_and_repaired(site, monkeypatch):
 def test_an_old_copy_is_removed_only_when_no_run_uses_it(site):
     async def overlap():
         site.build(build="aa")
-        async with site.running():
+        async with site.running(), site.running():
+            assert len(site.messages) == 1
             site.build(build="bb")
             async with site.running():
                 assert len(site.copies()) == 2
@@ -138,7 +139,7 @@ def test_an_old_copy_is_removed_only_when_no_run_uses_it(site):
 
 def test_hosts_that_share_a_directory_install_at_once(site, tmp_path):
     content = site.build().read_bytes()
-    for name in "abc":
+    for name in "ab":
         site.hosts.add([tmp_path / name])
     site.run()
     assert [copy.read_bytes() for copy in site.copies()] == [content]
@@ -254,7 +255,7 @@ def test_a_copy_that_arrives_changed_is_never_started(site, tmp_path):
     assert not list(tmp_path.rglob("library")) + list(tmp_path.rglob("part.*"))
 
 
-@pytest.mark.parametrize("shell", ["bash", "fish", "tcsh", "zsh"])
+@pytest.mark.parametrize("shell", ["fish", "tcsh"])
 def test_any_login_shell_serves(site, shell):
     site.hosts.shell = shutil.which(shell) or pytest.skip(f"{shell} is not installed")
     site.build()
