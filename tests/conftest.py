@@ -33,10 +33,13 @@ from examples.make_store import Made, make_store, region_map_of
 from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
+from tests.support.inline_execution import one_process
 from tests.support.soak import rounds
 
 if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints
+
+__all__ = ["one_process"]
 
 SAMPLE_ROWS = 200
 SAMPLE_SEED = 7

@@ -28,8 +28,8 @@ from tests.support.take_backup import Quiet, backup, cut_short, files_of, reques
 STORES = ["mvcc-short", "mvcc-long"]
 ALL = tuple(itertools.product(STORES, ["zstd", "lz4", "snappy", "none"], [1, 2]))
 USUAL = (
-    *(("mvcc-short", "zstd", 1), ("mvcc-short", "lz4", 2), ("mvcc-short", "none", 1)),
-    *(("mvcc-long", "zstd", 2), ("mvcc-long", "snappy", 1), ("mvcc-long", "none", 2)),
+    *(("mvcc-short", "lz4", 2), ("mvcc-short", "none", 1)),
+    *(("mvcc-long", "zstd", 2), ("mvcc-long", "snappy", 1)),
 )
 
 

@@ -15,7 +15,7 @@ from tests.tidb.made import MadeTidb, number, row_key
 from tests.tidb.schema.test_meta_reader_histories import Life
 from tests.tidb.stores import START_TS
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 ROUNDS = rounds(1, soak=40)
 MOMENTS, STEPS = rounds(2, soak=3), 12

@@ -31,6 +31,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog import summary
 from bkctl.store.snapshot import snapshot as view
+from tests.support.soak import IS_SOAK
 
 IN_USE: set[Path] = set()
 """Databases that this process has open, and that count as those of a running TiKV."""
@@ -57,10 +58,7 @@ def inline() -> Iterator[None]:
         patch.setattr(typer.testing, "_get_command", lambda _: group)
         # Small stores are looked at as large ones are.
         patch.setattr(changed_files, "_MIN_DESCRIBED_BYTES", 0)
-        for own, stand_in in ((Helper, _Helper), (WorkerPool, _Pool), (Threads, _Threads)):
-            for name, value in vars(stand_in).items():
-                if callable(value) or isinstance(value, property):
-                    patch.setattr(own, name, value, raising=False)
+        _replace(patch, {Helper: _Helper, WorkerPool: _Pool, Threads: _Threads})
         patch.setattr(view, "is_open", IN_USE.__contains__)
         patch.setattr(BackupDir, "read_report", _once(BackupDir.read_report, REPORT_NAME))
         patch.setattr(summary, "_read_figures", _once(summary._read_figures, META_NAME))
@@ -72,6 +70,25 @@ def at_once() -> Iterator[None]:
     """For tests of what commands do, where it is not their processes that are tested."""
     with inline():
         yield
+
+
+@pytest.fixture
+def one_process() -> Iterator[None]:
+    """Does the work of helpers and workers in this process, except in a soak.
+
+    Unlike `at_once`, it changes nothing else.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if not IS_SOAK:
+            _replace(patch, {Helper: _Helper, WorkerPool: _Pool})
+        yield
+
+
+def _replace(patch: pytest.MonkeyPatch, stand_ins: dict[type, type]) -> None:
+    for own, stand_in in stand_ins.items():
+        for name, value in vars(stand_in).items():
+            if callable(value) or isinstance(value, property):
+                patch.setattr(own, name, value, raising=False)
 
 
 class _Helper:

@@ -10,6 +10,8 @@ from bkctl.backup.finalize.absent_stores import describe_stopped_stores
 from tests.backup.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.support.console import bkctl
 
+pytestmark = pytest.mark.usefixtures("one_process")
+
 
 def test_a_store_is_stopped_only_next_to_running_ones() -> None:
     assert not describe_stopped_stores({1: False, 2: False})

@@ -21,7 +21,7 @@ from tests.support.console import Outcome, bkctl, write_map
 from tests.support.crashed_stores import Log, made, region, write
 from tests.support.soak import some
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 OLD, ACKED = {b"old": b"1"}, {b"acked": b"2"}
 LATER = {b"later": b"3"}

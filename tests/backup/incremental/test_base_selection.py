@@ -16,6 +16,8 @@ from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import CLUSTER_ID, TikvStore
 from tests.support.take_backup import Quiet, backup, files_of, request
 
+pytestmark = pytest.mark.usefixtures("one_process")
+
 DAY_MS = 86_400_000
 
 

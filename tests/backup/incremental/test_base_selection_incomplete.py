@@ -17,7 +17,7 @@ from tests.support.console import Outcome, bkctl
 from tests.tidb.made import row_key
 from tests.tidb.stores import opened
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 BOTH = [(2, b"", b"m", 5), (4, b"m", b"", 5)]
 LEFT = BOTH[:1]

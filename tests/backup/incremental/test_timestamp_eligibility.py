@@ -26,7 +26,7 @@ from tests.support.console import bkctl
 from tests.support.crashed_stores import Log, collected, made, region, write
 from tests.support.take_backup import backup, whole
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 CIPHER = Cipher("aes256-ctr", b"k" * 32)
 

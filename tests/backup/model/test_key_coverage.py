@@ -37,6 +37,8 @@ from tests.support.open_store import KeptOpen
 from tests.support.soak import rounds
 from tests.support.take_backup import Quiet, backup, request, whole
 
+pytestmark = pytest.mark.usefixtures("one_process")
+
 ROUNDS = rounds(2, soak=120)
 KEYS = [b"k%02d" % i for i in range(24)]
 HERE, THERE = Peer(1, 1), Peer(2, 2)

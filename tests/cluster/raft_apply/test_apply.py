@@ -9,9 +9,10 @@ import pytest
 from bkctl.codec.proto import raft_serverpb_pb2
 from tests.cluster.raft_apply.apply_model import Peer, Region, encode
 from tests.cluster.raft_apply.logged import Logged, admin, merging, peers, put, region
+from tests.support.soak import rounds
 
 MAX = (1 << 64) - 1
-DEPTH = 3000
+DEPTH = rounds(1100, soak=3000)  # more than Python's recursion limit
 LEFT, RIGHT = region(1, b"", b"m"), region(2, b"m", b"")
 
 

@@ -12,11 +12,12 @@ import pytest
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from tests.cluster.raft_log.live_writer import REGIONS
 from tests.cluster.raft_log.logs import indexes
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parents[3]
-READS = 15
+READS = rounds(6, soak=15)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.support.fake_cluster.orphans import HOUR, draw_orphans, expected
 from tests.support.fake_cluster.read_back import backup_of, pairs_in
 from tests.support.fake_cluster.records import MAX_TS, Lock
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 KINDS = {
     "prewritten",

@@ -15,6 +15,8 @@ from tests.support.console import bkctl
 from tests.tidb.made import MadeTidb, Moment, index, number, partitioned, row_key
 from tests.tidb.stores import START_TS, check_archive
 
+pytestmark = pytest.mark.usefixtures("one_process")
+
 
 @dataclass(frozen=True, slots=True)
 class Shop:

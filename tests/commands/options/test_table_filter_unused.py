@@ -9,6 +9,8 @@ from bkctl.errors import UsageError
 from tests.support.console import bkctl
 from tests.tidb.stores import opened
 
+pytestmark = pytest.mark.usefixtures("one_process")
+
 
 @pytest.mark.thorough
 def test_each_command_names_the_unused_pattern(tmp_path):

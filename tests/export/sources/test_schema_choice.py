@@ -19,7 +19,7 @@ from tests.export.sources.test_from_stores import PAIRS, REGIONS
 from tests.tidb.made import MadeTidb, index_key, meta_key, number, row_key, row_v1, row_v2
 from tests.tidb.stores import START_TS
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 BY_ID = "tables_by_id"
 

@@ -26,7 +26,7 @@ from tests.support.soak import rounds
 from tests.tidb import made
 from tests.tidb.stores import opened
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 BEGIN = 1_700_000_000
 LONG = b"x" * 300
