@@ -52,8 +52,18 @@ def remove(path: str) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
+def load_libraries(home: str) -> None:
+    """Load the bundled libraries that wheels expect; the loader finds them only through /proc."""
+    import ctypes
+
+    for name in ("libgcc_s.so.1", "libstdc++.so.6", "libz.so.1"):
+        ctypes.CDLL(f"{home}/lib/{name}")
+
+
 if __name__ == "sitecustomize":
     hold(sys.prefix)
+    if not os.path.exists("/proc/self/exe"):
+        load_libraries(sys.prefix)
     # This script starts the interpreter with the options that ignore the PYTHON* variables.
     sys.executable = f"{sys.prefix}/bin/python"
     if "bkctl_file" in sys._xoptions:
