@@ -86,11 +86,13 @@ bkctl_unpack() (
     ?????w* | ????????w*) refuse "other users can write to it" ;;
   esac
   # The lock only saves work and space: the rename in check.py makes concurrent starts safe.
+  # On NFS, a directory's lock does not reach other hosts, so their partial copies must stay.
+  prefix=$1/.bkctl-partial-$(uname -n)@
   if [ -r "$1" ] && exec 9<"$1" && flock -w 300 9 2>/dev/null; then
     bkctl_find "$1" && exit
-    rm -rf "$1"/.bkctl-partial-*
+    rm -rf "$prefix"*
   fi
-  partial=$1/.bkctl-partial-$$
+  partial=$prefix$$
   while [ -e "$partial" ]; do partial=${partial}x; done
   trap 'rm -rf "$partial"' EXIT
   trap 'exit 1' HUP INT TERM PIPE
@@ -101,7 +103,8 @@ bkctl_unpack() (
   if [ "$free" -lt $((@SIZE@ / 1024)) ] 2>/dev/null; then
     refuse "only $((free / 1024)) MiB are free"
   fi
-  output=$({ tail -c +@OFFSET@ "$bkctl_file" | (cd "$partial" && tar -xzmof -); } 2>&1) ||
+  # After sudo -u, a relative path can work although the user cannot enter the directories above.
+  output=$({ tail -c +@OFFSET@ <"$0" | (cd "$partial" && tar -xzmof -); } 2>&1) ||
     case $output in
       *"No space left"* | *"Wrote only"*) refuse "No space left on device" ;;
       *"quota exceeded"*) refuse "Disk quota exceeded" ;;
