@@ -114,6 +114,11 @@ receive() {{
     error=${{error##*: }}
   elif [ "$(hash_of "$part")" != "$2" ]; then
     error="the copy has a wrong SHA-256"
+  elif [ -x "$copy/bkctl" ] && [ "$(hash_of "$copy/bkctl")" = "$2" ]; then
+    # Another run was faster. On NFS, replacing the file would break another host's reading of it.
+    rm -f "$part"
+    reply
+    return
   elif error=$( (chmod 700 "$part" && mv -f "$part" "$copy/bkctl") 2>&1); then
     reply
     return
