@@ -29,7 +29,7 @@ demo: $(STAMP)  ## back up a sample store, read a row and export a table
 
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
 # With ALL=1, the slower tests run too, which is faster than `test` and `thorough` in turn.
-test: $(STAMP)  ## run the quick tests (about three minutes)
+test: $(STAMP)  ## run the quick tests (a few minutes)
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(if $(ALL),-m "not cluster" -n 4,-m "not thorough and not cluster")
 
 # These tests spend much of their time waiting, so four run at once on any machine.

@@ -125,6 +125,7 @@ def check(pairs: Pairs, repository: Path, name: str, load: RegionMapLoader) -> N
 
 @pytest.mark.parametrize("seed", range(rounds(1, 40)))
 @pytest.mark.parametrize("api_version", some(API_V1TTL, soak=(API_V1,)))
+@pytest.mark.usefixtures("one_process")
 def test_random_changes_are_restored(tmp_path: Path, seed: int, api_version: int) -> None:
     rng = random.Random(seed)
     pairs = Pairs(tmp_path / "store", rng, api_version)
@@ -152,6 +153,7 @@ def test_random_changes_are_restored(tmp_path: Path, seed: int, api_version: int
     assert restored(repository, tmp_path / "next", "next") == pairs.live()
 
 
+@pytest.mark.usefixtures("one_process")
 def test_only_changed_ranges_are_written(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(0), API_V1)
     repository = tmp_path / "repo"
@@ -202,6 +204,7 @@ def test_resumed_backup_is_of_a_single_store_state(tmp_path: Path) -> None:
     assert restored(changed, tmp_path / "to-changed", "b") == later
 
 
+@pytest.mark.usefixtures("one_process")
 def test_backup_with_the_same_end_ts_does_not_replace_the_base(tmp_path: Path) -> None:
     """Its pairs are as of when it was taken, whatever end it was given."""
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
@@ -222,6 +225,7 @@ def test_backup_with_the_same_end_ts_does_not_replace_the_base(tmp_path: Path) -
         plan_deletion(storage, ["full"], 0.0)
 
 
+@pytest.mark.usefixtures("one_process")
 def test_deleted_keys_do_not_reappear_if_a_report_is_lost(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
     repository = tmp_path / "repo"
@@ -238,6 +242,7 @@ def test_deleted_keys_do_not_reappear_if_a_report_is_lost(tmp_path: Path) -> Non
     assert "its report.json, which records the covered keys, is missing" in answer.remark
 
 
+@pytest.mark.usefixtures("one_process")
 def test_digests_depend_on_the_encryption_key(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
     with TikvStore(pairs.path) as store:

@@ -17,7 +17,7 @@ from tests.maintain.merge.chains import merged, report_of
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 BEGIN_MS = 1_764_547_200_000
 
