@@ -40,8 +40,8 @@ UNPACK_DIR_VARIABLE = "BKCTL_UNPACK_DIR"
 
 _HEADER = re.compile(
     rb"#!/bin/sh\n# bkctl as a single file\n"
-    rb"(?:# )?version=([\w.+]+)\n(?:# )?machine=(\w+)\n(?:# )?glibc=(\d+)\.(\d+)\n"
-    rb"(?:# )?unpacked_size=(\d+)\n(?:# )?build=([0-9a-f]+)\n"
+    rb"# version=([\w.+]+)\n# machine=(\w+)\n# glibc=(\d+)\.(\d+)\n"
+    rb"# unpacked_size=(\d+)\n# build=([0-9a-f]+)\n"
 )
 
 

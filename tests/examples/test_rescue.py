@@ -111,5 +111,7 @@ def test_the_file_has_all_that_bkctl_needs_except_glibc(built: Built) -> None:
     of_host = {path.name for path in libraries if not path.is_relative_to(built.home)}
     assert any(name.startswith("libc") for name in of_host)
     glibc = r"(ld|lib(c|m|dl|rt|util|pthread|resolv|nss_\w+))[-.].*"
-    assert not [name for name in of_host if not re.fullmatch(glibc, name)]
+    others = [name for name in of_host if not re.fullmatch(glibc, name)]
+    # AsyncSSH offers one more kind of message authentication if the host has Nettle.
+    assert all(name.startswith("libnettle.") for name in others), others
     assert (built.home / "licenses/python").is_dir()

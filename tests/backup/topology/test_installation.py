@@ -26,7 +26,7 @@ GREET = """case $1 in --version) echo bkctl {version}; exit;; esac
 echo; echo 'bkctl-worker: {{"cores":1,"port":1,"missing_modules":[{missing}],"python":"python"}}'
 exec cat >/dev/null
 """
-UNPACK = """into=$BKCTL_UNPACK_DIR/$version-$build
+UNPACK = """into=$BKCTL_UNPACK_DIR/{}-{}
 mkdir -p "$into" && : >"$into/library"
 """
 
@@ -54,9 +54,10 @@ class Site:
         self.tool("stat", script)
 
     def build(self, machine="x86_64", build="aa", version=__version__, script=None):
-        header = f"version={version}\nmachine={machine}\nglibc=2.17\nunpacked_size=1000\n"
-        script = UNPACK + (script or GREET.format(version=version, missing=""))
-        text = f"#!/bin/sh\n# bkctl as a single file\n{header}build={build}\n{script}"
+        header = f"# version={version}\n# machine={machine}\n# glibc=2.17\n# unpacked_size=1000\n"
+        script = script or GREET.format(version=version, missing="")
+        script = UNPACK.format(version, build) + script
+        text = f"#!/bin/sh\n# bkctl as a single file\n{header}# build={build}\n{script}"
         path = self.folder / f"bkctl-{version}-{machine}"
         path.write_bytes(text.encode() + random.Random(1).randbytes(600_000))
         return path
