@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from examples.rescue.pack import EXTRAS
+from examples.rescue.pins import EXTRAS
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back
 from tests.examples.test_nightly import load_yaml
@@ -64,7 +64,7 @@ def test_all_extras_are_installed_from_wheels(project: dict[str, Any]) -> None:
     (install,) = [step for step in told("RUN") if "pip install" in step]
     assert "--only-binary :all:" in install
     (named,) = re.findall(r"/src\[([\w,]+)\]", install)
-    assert set(named.split(",")) == set(EXTRAS.split(",")) == wanted
+    assert set(named.split(",")) == set(EXTRAS) == wanted
 
 
 def test_the_kubernetes_job_finds_its_script_in_it() -> None:
