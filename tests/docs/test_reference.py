@@ -18,6 +18,6 @@ def test_the_reference_has_every_kind_of_entry() -> None:
         "long. Until then, they can be resumed. Default: `7d`. |",
         "bkctl prune --storage 'gcs://bucket/backups' --keep-last 3 --keep-within 30d\n",
         "- `129`, `130`, `143`: interrupted\n",
-        "- `7`: backup finalized, but some Regions had no Raft quorum\n",
+        "- `7`: finished, but some Regions had no Raft quorum\n",
     ):
         assert told in page
