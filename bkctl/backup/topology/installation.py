@@ -118,7 +118,8 @@ class Installer:
             reasons.append(f"{root.path}: {reason[:300]}")
         raise UsageError(
             f"host {host}: no directory there can hold a copy of bkctl ({'; '.join(reasons)}). "
-            "Free some space, or specify a --work-dir that has space and allows programs to run"
+            "Free some space, specify a --work-dir that has space and allows programs to run, or "
+            "read the other hosts with --exclude-host"
         )
 
     def _roots(self, user_id: str) -> list[_Root]:
