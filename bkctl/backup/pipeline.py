@@ -18,10 +18,6 @@ from functools import partial
 
 from msgspec import structs
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.backup.dispatch.local_executor import backup_workers
-from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.backup.finalize.br_schemas import with_schemas
 from bkctl.backup.finalize.recovery_point import (
     is_clock_behind,
@@ -59,24 +55,6 @@ from bkctl.backup.incremental.timestamp_eligibility import (
     RAWKV_INELIGIBLE,
     find_timestamp_eligible_keys,
 )
-from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.range_progress import count_completed, span_of
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.phases import run_plan
-from bkctl.backup.plan.build_plan import CheckedPlan, plan_reads
-from bkctl.backup.plan.damaged_store import (
-    SUFFIX,
-    find_corruption_losses,
-    has_unreadable_keys,
-    lost_settings,
-)
-from bkctl.backup.plan.gc_passed import accept_gc_passed
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
-from bkctl.backup.plan.renewal import despite_releases, have_released, require_gc_held
-from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.plan.schema_lookup import open_store_schemas
-from bkctl.backup.plan.tidb_safe_point import fallback_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts
 from bkctl.errors import GcPassedError, StorageError
@@ -90,6 +68,28 @@ from bkctl.repository.backupmeta.key_set import Content, KeyRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.source.model.range_progress import count_completed, span_of
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
+from bkctl.source.plan.damaged_store import (
+    SUFFIX,
+    find_corruption_losses,
+    has_unreadable_keys,
+    lost_settings,
+)
+from bkctl.source.plan.gc_passed import accept_gc_passed
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.renewal import despite_releases, have_released, require_gc_held
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.schema_lookup import open_store_schemas
+from bkctl.source.plan.tidb_safe_point import fallback_safe_point
+from bkctl.source.scan import run_plan
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END

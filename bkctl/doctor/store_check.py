@@ -7,9 +7,6 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.assess import open_salvaged
-from bkctl.backup.plan.assignment import assign
 from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.codec.tso import parse_timestamp
 from bkctl.errors import (
@@ -22,6 +19,9 @@ from bkctl.errors import (
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.process.host_errors import read_failure
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.assess import open_salvaged
+from bkctl.source.plan.assignment import assign
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.store.datadir.store_ident import API_V2, StoreIdent

@@ -9,13 +9,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.local_executor import LocalExecutor, range_workers
-from bkctl.backup.dispatch.lock_retry import LOCKED
-from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
-from bkctl.backup.plan.build_plan import may_have_schemas_in
-from bkctl.backup.plan.tidb_safe_point import latest_pairs
-from bkctl.backup.worker.messages import RangeFailed, RangesEnded
 from bkctl.cluster.stores import Stores
 from bkctl.errors import (
     AccessError,
@@ -29,6 +23,12 @@ from bkctl.process.events import Listener
 from bkctl.process.pool import Emitted, JobLost, PoolEvent
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.source.dispatch.local_executor import LocalExecutor, range_workers
+from bkctl.source.dispatch.lock_retry import LOCKED
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.plan.build_plan import may_have_schemas_in
+from bkctl.source.plan.tidb_safe_point import latest_pairs
+from bkctl.source.worker.messages import RangeFailed, RangesEnded
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions

@@ -16,11 +16,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.backup.dispatch.local_executor import LocalExecutor, run_range_job
-from bkctl.backup.model.context import Claimed, RunContext
-from bkctl.backup.worker.messages import BackupTask
 from bkctl.codec.memcomparable import encode
 from bkctl.export.loading.load_files import load_files
 from bkctl.export.loading.schema_files import SchemaFiles
@@ -37,6 +32,11 @@ from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
+from bkctl.source.model.context import Claimed, RunContext
+from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META, META_END, TablePart, table_of

@@ -12,8 +12,6 @@ import pytest
 from msgspec import structs
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.backup.worker.messages import BackupTask
-from bkctl.backup.worker.uploader import Saver
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
@@ -25,6 +23,8 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
+from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.uploader import Saver
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage

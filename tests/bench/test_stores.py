@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.dispatch.unchanged_files import find_changes
 from bkctl.bench import stores
 from bkctl.bench.stores import (
     END_TS,
@@ -24,6 +23,7 @@ from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import RegionMap
+from bkctl.source.dispatch.unchanged_files import find_changes
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.open_store import Source, SourceOptions
 from tests.support.console import bkctl

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.phases import pieces_of
-from bkctl.backup.plan import replan
 from bkctl.regions import pd
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
+from bkctl.source.plan import replan
+from bkctl.source.scan import pieces_of
 from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_replica_selection import BEHIND, VOTERS, left_of, region_of

@@ -19,10 +19,10 @@ from bkctl.codec.memcomparable import decode
 from bkctl.regions.region_map import whole_key_space
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
-from tests.backup.model.test_key_coverage import held, restored
 from tests.cluster.judge import Taken, judge
 from tests.cluster.simulator import Cluster
 from tests.cluster.stores import FAMILIES, Left, elect, lose_power, write_rocksdb
+from tests.source.model.test_key_coverage import held, restored
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
 

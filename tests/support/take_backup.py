@@ -8,9 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from bkctl.backup.dispatch.local_executor import backup_workers
-from bkctl.backup.model.request import BackupRequest, RegionMapLoader
-from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
 from bkctl.process.events import DoneRange, JobRange, OperationCounts
 from bkctl.regions import pd
@@ -18,6 +15,9 @@ from bkctl.regions.region_map import RegionMap, whole_key_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.model.request import BackupRequest, RegionMapLoader
+from bkctl.source.model.scope import Scope
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 

@@ -39,10 +39,10 @@ from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:
     from bkctl.backup.incremental.base_selection import Base
-    from bkctl.backup.model.context import Job, ReadPlan
     from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
+    from bkctl.source.model.context import Job, ReadPlan
 
 _GC_LIFE_TIME = 600.0
 """TiDB's default GC life time, in seconds."""

@@ -20,9 +20,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.incremental.timestamp_eligibility import was_replaced_with_older_copy
-from bkctl.backup.model.range_progress import Span, covers, finished_span
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
 from bkctl.codec.json_struct import decode
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange
@@ -34,6 +31,9 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
+from bkctl.source.model.range_progress import Span, covers, finished_span
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.open_store import Source
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 _READ_CHUNK = 4 << 20
 BY_TABLE = "by-table"
-"""The setting that is true if files are split by table (`bkctl.backup.worker.file_rotation`)."""
+"""The setting that is true if files are split by table (`bkctl.source.worker.file_rotation`)."""
 MERGED_SHA256 = "merged_sha256"
 """The setting that distinguishes a merge's source backups from later backups
 with the same names.

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from bkctl.backup.model.context import Job, ReadPlan
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.replica_choice import Choice
+    from bkctl.source.model.context import Job, ReadPlan
 
 
 def settled_regions(job: Job, read: ReadPlan) -> frozenset[int]:

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.coalesce_ranges import JoinedRange
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.source.dispatch.coalesce_ranges import JoinedRange
 
 if TYPE_CHECKING:
     pass

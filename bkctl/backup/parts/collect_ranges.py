@@ -6,12 +6,6 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.model.range_progress import (
-    count_completed,
-    span_of,
-    subtract_spans,
-)
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, read_finished
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
@@ -20,6 +14,12 @@ from bkctl.cluster.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report import PartNote
 from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.model.range_progress import (
+    count_completed,
+    span_of,
+    subtract_spans,
+)
 
 
 class Gathered(Struct, frozen=True):

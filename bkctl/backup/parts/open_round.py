@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.register import identify, reserve_backup
 from bkctl.backup.parts.settings import PartSettings, find_round_settings
@@ -23,6 +22,7 @@ from bkctl.cluster.stores import open_stores
 from bkctl.errors import SourceError
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import of_store, repository_lock
+from bkctl.source.model.request import BackupRequest
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -17,20 +17,9 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct, structs
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.local_executor import backup_workers
-from bkctl.backup.dispatch.lock_retry import Timeout
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.finalize.settled_regions import running_quorums, settled_regions
-from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
-from bkctl.backup.model.range_progress import (
-    span_of,
-    subtract_spans,
-)
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
@@ -42,13 +31,7 @@ from bkctl.backup.parts.remedies import host_options
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
-from bkctl.backup.phases import run_plan
 from bkctl.backup.pipeline import summarize_run
-from bkctl.backup.plan.build_plan import Regions, plan_regions, plan_store_reads
-from bkctl.backup.plan.open_stores import open_request
-from bkctl.backup.plan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
-from bkctl.backup.plan.replica_checks import chosen_notes
-from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.process.events import Listener
@@ -57,6 +40,23 @@ from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.model.range_progress import (
+    span_of,
+    subtract_spans,
+)
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.build_plan import Regions, plan_regions, plan_store_reads
+from bkctl.source.plan.open_stores import open_request
+from bkctl.source.plan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
+from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.scan import run_plan
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode

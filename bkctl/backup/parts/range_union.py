@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from bkctl.backup.model.range_progress import Span
+from bkctl.source.model.range_progress import Span
 
 
 def select_disjoint(spans: Sequence[Span]) -> list[int]:

@@ -14,8 +14,6 @@ from msgspec.structs import replace
 
 from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings, claim_info
 from bkctl.backup.incremental.base_selection import Base
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
@@ -34,6 +32,8 @@ from bkctl.errors import CorruptionError, GcPassedError, UsageError
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 

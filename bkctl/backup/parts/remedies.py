@@ -6,13 +6,13 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
+from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE
 from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.lock_retry import Timeout
-    from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.parts.state import PartState
+    from bkctl.source.dispatch.lock_retry import Timeout
+    from bkctl.source.model.request import BackupRequest
 
 _PLACE = "PATH"
 

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from bkctl.backup.dispatch.lock_retry import Timeout, pause_for
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replica_selection import Candidate
 from bkctl.errors import CancelledError
+from bkctl.source.dispatch.lock_retry import Timeout, pause_for
 
 _PAUSE_SECONDS = 2.0
 _STEP_SECONDS = 0.2

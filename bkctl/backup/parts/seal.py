@@ -20,12 +20,10 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.dispatch.unchanged_files import UNCHANGED
 from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
-from bkctl.backup.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.backup.parts.collect_ranges import Gathered, gather
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.gc_age import describe_missing_ranges, may_be_collected
@@ -37,8 +35,6 @@ from bkctl.backup.parts.remedies import run_again, run_first
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.parts.table_keys import META_KEYS
-from bkctl.backup.plan.build_plan import Regions, plan_regions
-from bkctl.backup.plan.replica_checks import chosen_notes
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
@@ -50,6 +46,10 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
+from bkctl.source.dispatch.unchanged_files import UNCHANGED
+from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.plan.build_plan import Regions, plan_regions
+from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 

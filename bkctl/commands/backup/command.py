@@ -73,9 +73,9 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         watched(watchers, partial(_early_failure_report, options, time.time())) as watch,
         naming_region_map(options.regions_from),
     ):
-        from bkctl.backup.plan.damaged_store import check_salvage
-        from bkctl.backup.plan.early_hold import holding_gc
+        from bkctl.backup.incremental.early_hold import holding_gc
         from bkctl.commands.backup.run import Reporting, run_backup, run_part
+        from bkctl.source.plan.damaged_store import check_salvage
         from bkctl.storage.url import load_backend
 
         parts.check()

@@ -15,10 +15,10 @@ from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.dask.cluster_file import ClusterStore
-    from bkctl.backup.dispatch.executor import Executor
-    from bkctl.backup.model.request import BackupRequest
-    from bkctl.backup.topology.executor import RemoteCluster
+    from bkctl.source.dask.cluster_file import ClusterStore
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.topology.executor import RemoteCluster
 
     RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"
     """Stores on other machines, which are listed either by --cluster or by --topology."""
@@ -85,7 +85,7 @@ class Executors(OptionGroup, frozen=True):
                 raise UsageError(
                     f"{option_name} cannot be used with --executor dask://; {alternative}"
                 )
-        from bkctl.backup.dask.cluster_file import read_cluster
+        from bkctl.source.dask.cluster_file import read_cluster
 
         stores = read_cluster(required("--cluster", self.cluster))
         scheme = "tls" if match["tls"] else "tcp"
@@ -128,14 +128,14 @@ def executor_for(
     if Dask is unavailable, or if secrets would be sent to it unencrypted.
     """
     if choice is None:
-        from bkctl.backup.dispatch.local_executor import backup_workers
+        from bkctl.source.dispatch.local_executor import backup_workers
 
         return backup_workers(jobs)
     if not isinstance(choice, DaskChoice):
         return remote_workers(choice, request.storage)
     if not choice.is_encrypted:
         _refuse_secrets(request)
-    from bkctl.backup.dask.executor import dask_executor
+    from bkctl.source.dask.executor import dask_executor
 
     return dask_executor(choice.address, choice.stores)
 

@@ -9,9 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import Struct, structs
 
-from bkctl.backup.dispatch.lost_readers import despite_lost_readers
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.open_stores import RenewableStores
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import ReadAll, notify, option, required
@@ -32,6 +29,9 @@ from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
@@ -42,14 +42,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl import security
-    from bkctl.backup.dispatch.executor import Executor
-    from bkctl.backup.model.request import WindowReader
-    from bkctl.backup.plan.build_plan import Regions
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import WindowReader
+    from bkctl.source.plan.build_plan import Regions
     from bkctl.store.open_store import SourceOptions
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
@@ -175,7 +175,7 @@ def ranges(
                     plan_output, opened.stores, window.end, choose, opening[0].work_dir, executor
                 )
             if opened is not None and window.start and not raw.raw and not read_all:
-                from bkctl.backup.plan.build_plan import plan_changes
+                from bkctl.source.plan.build_plan import plan_changes
 
                 plan = plan_changes(
                     plan_output.plan, opened.stores, window.start, window.end, executor
@@ -260,8 +260,8 @@ def _make_plan(
     )
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
-    from bkctl.backup.plan.build_plan import Regions, plan_regions
-    from bkctl.backup.plan.replan import PlanInput, plan_and_check
+    from bkctl.source.plan.build_plan import Regions, plan_regions
+    from bkctl.source.plan.replan import PlanInput, plan_and_check
 
     if opened is None:
         region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
@@ -317,13 +317,13 @@ def _with_tables(
     the result is `plan_output` limited to those ranges. Otherwise `plan_output` is returned
     unchanged.
     """
-    from bkctl.backup.plan.build_plan import may_have_schemas_in
+    from bkctl.source.plan.build_plan import may_have_schemas_in
 
     if choose is None and not may_have_schemas_in(stores):
         return plan_output
-    from bkctl.backup.dispatch.local_executor import backup_workers
-    from bkctl.backup.model.key_coverage import limited_to
-    from bkctl.backup.plan.schema_lookup import open_store_schemas
+    from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.model.key_coverage import limited_to
+    from bkctl.source.plan.schema_lookup import open_store_schemas
     from bkctl.tidb.schema.table_names import TableNames
 
     try:

@@ -9,10 +9,7 @@ from collections.abc import Iterator
 import typer
 from msgspec import Struct
 
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.backup.dispatch.lock_retry import Timeout
 from bkctl.backup.finalize.report import failed_report
-from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
@@ -25,6 +22,9 @@ from bkctl.commands.runtime.signals import Stop, stop_on_signal
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.model.request import BackupRequest
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.summary import print_figures, print_outcome
 from bkctl.ui.terminal import log

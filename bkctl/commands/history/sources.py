@@ -25,12 +25,12 @@ from bkctl.errors import GcPassedError, UsageError
 from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
-    from bkctl.backup.model.request import BackupRequest
     from bkctl.cluster.regions import RecordSource
     from bkctl.history.model import History
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.repository.log.backup import LogBackup
+    from bkctl.source.model.request import BackupRequest
 
 # TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
 _LONGEST_TRANSACTION = compose(24 * 3600 * 1000)
@@ -173,9 +173,9 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
 
 def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest:
     """Return the settings for opening the stores, which are read just as a backup reads them."""
-    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
-    from bkctl.backup.model.request import BackupRequest
-    from bkctl.backup.model.scope import Scope
+    from bkctl.source.dispatch.resolve_locks import OnlineCluster
+    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.scope import Scope
     from bkctl.storage.url import StorageSpec
 
     store_id = sources.backups.store_id

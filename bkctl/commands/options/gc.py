@@ -10,8 +10,8 @@ from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
-    from bkctl.backup.incremental.service_safe_point import GcHold
+    from bkctl.source.dispatch.resolve_locks import OnlineCluster
+    from bkctl.source.gc_hold import GcHold
 
 
 class GarbageCollection(OptionGroup, frozen=True):
@@ -77,6 +77,6 @@ class GarbageCollection(OptionGroup, frozen=True):
         seconds = duration("--gc-ttl", self.gc_ttl)
         if self.gc_safe_point is not None or cluster is None or not seconds:
             return None
-        from bkctl.backup.incremental.service_safe_point import GcHold
+        from bkctl.source.gc_hold import GcHold
 
         return GcHold(cluster, seconds, notify)

@@ -16,9 +16,9 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.executor import Executor
-    from bkctl.backup.topology.executor import RemoteCluster
-    from bkctl.backup.topology.topology_file import Topology
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.topology.executor import RemoteCluster
+    from bkctl.source.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
 
 _INSTEAD = {
@@ -145,10 +145,10 @@ class TopologyOptions(OptionGroup, frozen=True):
                     f"{option_name} cannot be used with --topology, because {_INSTEAD[name]}; "
                     "remove one of them"
                 )
-        from bkctl.backup.topology.executor import RemoteCluster
-        from bkctl.backup.topology.login import Login
-        from bkctl.backup.topology.selection import select_instances
-        from bkctl.backup.topology.topology_file import read_topology
+        from bkctl.source.topology.executor import RemoteCluster
+        from bkctl.source.topology.login import Login
+        from bkctl.source.topology.selection import select_instances
+        from bkctl.source.topology.topology_file import read_topology
 
         listed = read_topology(self.topology)
         topology = select_instances(
@@ -228,7 +228,7 @@ def remote_workers(
     `storage` is the storage that the hosts access, and `required_modules` are the optional
     libraries that they need besides.
     """
-    from bkctl.backup.topology.executor import topology_executor
+    from bkctl.source.topology.executor import topology_executor
 
     return topology_executor(
         cluster, lambda message: log.warning("store_down", message), storage, required_modules

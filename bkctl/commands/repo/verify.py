@@ -37,12 +37,12 @@ from bkctl.ui.terminal.redaction import key_in_hex
 
 if TYPE_CHECKING:
     from bkctl import security
-    from bkctl.backup.model.request import RegionMapLoader
-    from bkctl.backup.topology.executor import RemoteCluster
     from bkctl.maintain.compare.comparison_plan import Against
     from bkctl.maintain.compare.difference_counts import Since
     from bkctl.maintain.verify.subset import Subset
     from bkctl.maintain.verify.verifier import Verification
+    from bkctl.source.model.request import RegionMapLoader
+    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.store.open_store import SourceOptions
     from bkctl.ui.terminal.output import Page
 

@@ -18,8 +18,6 @@ from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.executor import Executor
-    from bkctl.backup.model.request import BackupRequest, RegionMapLoader
     from bkctl.cluster.regions import RecordSource
     from bkctl.commands.options.encryption import Encryption
     from bkctl.commands.options.log_backup import LogOptions
@@ -32,6 +30,8 @@ if TYPE_CHECKING:
     from bkctl.export.sources.source import Contents
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.security import Tls
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import BackupRequest, RegionMapLoader
 
 
 @contextlib.contextmanager
@@ -141,10 +141,10 @@ def stores_to_read(
     - `paths`: the stores' data directories.
     - `at`: the TSO to read at. None means now, or with --resume, the interrupted export's TSO.
     """
-    from bkctl.backup.model.request import BackupRequest
-    from bkctl.backup.model.scope import Scope
     from bkctl.export.model.request import PIECE_SIZE
     from bkctl.export.output.check_destination import split_destination
+    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.scope import Scope
     from bkctl.store.datadir.layout import is_in_use
 
     first, *others = access.openings(
@@ -182,9 +182,9 @@ def with_running_cluster(
     """
     if pd is None or stores.scope.is_raw:
         return stores
-    from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
-    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
-    from bkctl.backup.incremental.service_safe_point import GcHold
+    from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
+    from bkctl.source.dispatch.resolve_locks import OnlineCluster
+    from bkctl.source.gc_hold import GcHold
     from bkctl.tikv.settled_tso import take_settled_tso
 
     scope, is_now = stores.scope, request.is_now and not request.resume

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.range_failure import RangeFailure
 
 
 class TableCounts(Struct, frozen=True):

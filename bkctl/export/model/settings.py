@@ -6,9 +6,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.backup.worker.messages import BackupTask
 from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.tables import ExportedTables
+from bkctl.source.worker.messages import BackupTask
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

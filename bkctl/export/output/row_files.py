@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError, LowSpaceError
@@ -33,6 +32,7 @@ from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart

@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
-from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.export.loading.placement_policy import POLICIES
 from bkctl.export.model.schemas import BorrowedSchemas, Schemas, read_schemas, schemas_at_end
 from bkctl.export.sources.schema_choice import describe_damaged_schemas
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.repository.read.lost_keys import Loss, losses_within
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.schema_lookup import open_store_schemas
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.executor import Executor
-    from bkctl.backup.model.request import BackupRequest
     from bkctl.codec.cipher import Cipher
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import BackupRequest
 
 
 def schemas_of_backup(

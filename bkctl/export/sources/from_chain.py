@@ -10,12 +10,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares, RunResult
-from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.split_ranges import Sizes, balance
-from bkctl.backup.model.context import Claimed, RunContext
-from bkctl.backup.model.range_progress import subtract_spans
-from bkctl.backup.phases import staging_folder
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
@@ -35,6 +29,12 @@ from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
 from bkctl.repository.read.repaired_chain import Repairs
+from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.split_ranges import Sizes, balance
+from bkctl.source.model.context import Claimed, RunContext
+from bkctl.source.model.range_progress import subtract_spans
+from bkctl.source.scan import staging_folder
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit

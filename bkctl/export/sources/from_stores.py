@@ -9,26 +9,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.backup.dispatch.lost_readers import despite_lost_readers
-from bkctl.backup.dispatch.split_ranges import Sizes
 from bkctl.backup.finalize.recovery_point import with_store_states
 from bkctl.backup.incremental.base_selection import Base
-from bkctl.backup.model.context import Claimed, Job, RunContext, StoreReads
-from bkctl.backup.model.key_coverage import disjoint_lost_keys
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.phases import run_plan
-from bkctl.backup.plan.build_plan import Regions, may_have_schemas_in, plan_reads
-from bkctl.backup.plan.damaged_store import digest_of_keys, find_corruption_losses
-from bkctl.backup.plan.early_hold import holding_gc
-from bkctl.backup.plan.gc_passed import accept_gc_passed
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
-from bkctl.backup.plan.renewal import despite_releases, require_gc_held
-from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.plan.schema_lookup import open_store_schemas
-from bkctl.backup.plan.tidb_safe_point import stored_safe_point
+from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
 from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
@@ -41,6 +24,23 @@ from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.dispatch.split_ranges import Sizes
+from bkctl.source.model.context import Claimed, Job, RunContext, StoreReads
+from bkctl.source.model.key_coverage import disjoint_lost_keys
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.build_plan import Regions, may_have_schemas_in, plan_reads
+from bkctl.source.plan.damaged_store import digest_of_keys, find_corruption_losses
+from bkctl.source.plan.gc_passed import accept_gc_passed
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.renewal import despite_releases, require_gc_held
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.schema_lookup import open_store_schemas
+from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.source.scan import run_plan
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.db.database import Database

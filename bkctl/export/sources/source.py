@@ -7,10 +7,6 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.model.context import Claimed, RunContext
-from bkctl.backup.worker.messages import BackupTask
 from bkctl.errors import UsageError
 from bkctl.export.model import rows_by_id
 from bkctl.export.model.request import ExportRequest
@@ -22,6 +18,10 @@ from bkctl.export.model.tables import (
     pairs_as_table,
 )
 from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.context import Claimed, RunContext
+from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 

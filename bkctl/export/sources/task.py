@@ -9,10 +9,10 @@ from bkctl.export.model.settings import ExportSettings
 from bkctl.export.sources.chain_view import ChainView
 
 if TYPE_CHECKING:
-    from bkctl.backup.worker.messages import RangeOutput
-    from bkctl.backup.worker.uploader import PendingFile, Saver
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.read.repaired_chain import Repairs
+    from bkctl.source.worker.messages import RangeOutput
+    from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.store.db.database import Database
 
 

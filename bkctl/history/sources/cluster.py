@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
-from bkctl.backup.plan.tidb_safe_point import parse_time
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError, CorruptionError, UsageError
@@ -25,6 +24,7 @@ from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
+from bkctl.source.plan.tidb_safe_point import parse_time
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo

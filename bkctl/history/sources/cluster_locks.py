@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from bkctl.backup.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
 from bkctl.errors import KeyIsLockedError
 from bkctl.process.events import Routine
+from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
 from bkctl.tikv.locks import LockResolver
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient

@@ -8,9 +8,9 @@ import uuid
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from bkctl.backup.incremental.service_safe_point import HELD_SECONDS
 from bkctl.codec.tso import format_ts
 from bkctl.errors import ClusterError, GcPassedError
+from bkctl.source.gc_hold import HELD_SECONDS
 
 if TYPE_CHECKING:
     from bkctl.tikv.pd import PdClient

@@ -12,15 +12,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.local_executor import backup_workers
-from bkctl.backup.dispatch.needed_files import UnfinishedRanges
 from bkctl.backup.incremental.base_selection import Base
-from bkctl.backup.model.context import Job
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.plan.build_plan import plan_changes, plan_reads
-from bkctl.backup.plan.open_stores import RenewableStores, open_request
-from bkctl.backup.plan.replan import build_plan_input, plan_and_check
-from bkctl.backup.worker.key_routes import Routes
 from bkctl.cluster.regions import QUORUM_ADVICE
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, RangesFailedError, UsageError
@@ -32,6 +24,14 @@ from bkctl.mvcc.scan.lock_watch import LockQuery
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.dispatch.needed_files import UnfinishedRanges
+from bkctl.source.model.context import Job
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.plan.build_plan import plan_changes, plan_reads
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.worker.key_routes import Routes
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.store.db.database import Database

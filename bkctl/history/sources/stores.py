@@ -10,10 +10,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.renewal import STALLED, Renewals
-from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas
@@ -27,6 +23,10 @@ from bkctl.mvcc.format.lock import BlockedError, BlockingLock
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.directory.manifest import RECORD_NAME
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.renewal import STALLED, Renewals
+from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tikv.pd import PdClient

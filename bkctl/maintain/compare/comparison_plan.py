@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.executor import Executor
-from bkctl.backup.model.request import RegionMapLoader
 from bkctl.cluster.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores, open_stores
@@ -33,6 +31,8 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.model.request import RegionMapLoader
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.open_store import SourceOptions
 

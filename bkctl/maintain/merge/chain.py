@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.backup.dispatch.unchanged_files import UNCHANGED
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.chain import load_checked_chain
@@ -35,6 +34,7 @@ from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
+from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader

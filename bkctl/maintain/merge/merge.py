@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.dispatch.dispatcher import BackupRun, RunResult
 from bkctl.backup.finalize.br_schemas import with_schemas
 from bkctl.backup.finalize.report import status_of, with_statistics
 from bkctl.backup.finalize.resume import (
@@ -31,8 +30,6 @@ from bkctl.backup.finalize.resume import (
     was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
-from bkctl.backup.model.range_progress import finished_span, subtract_spans
-from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain
 from bkctl.maintain.merge.plan import PORTION_RANGES, Portions, portion_size
@@ -50,6 +47,9 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
+from bkctl.source.dispatch.dispatcher import BackupRun, RunResult
+from bkctl.source.model.range_progress import finished_span, subtract_spans
+from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit

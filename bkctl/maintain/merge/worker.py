@@ -16,8 +16,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.backup.worker.main import Emit, close_opened, run_job
-from bkctl.backup.worker.messages import BackupTask, RangeFailed, RangeJob
 from bkctl.errors import BkctlError, CancelledError, CorruptionError
 from bkctl.maintain.fetch.download import FileFetcher, ReadyFile
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange
@@ -27,6 +25,8 @@ from bkctl.process import heartbeat
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.shortage import describe_failure
+from bkctl.source.worker.main import Emit, close_opened, run_job
+from bkctl.source.worker.messages import BackupTask, RangeFailed, RangeJob
 from bkctl.sst.check.validation import check_ends
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.url import OpenedStorage

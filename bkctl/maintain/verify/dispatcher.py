@@ -7,7 +7,6 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
 from bkctl.cluster.open_store import OpenStore
 from bkctl.codec.memcomparable import encode
 from bkctl.maintain.verify.messages import (
@@ -23,6 +22,7 @@ from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
 
 _POLL_SECONDS = 0.5
 

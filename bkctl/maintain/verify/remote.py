@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.executor import Executor, StoreJob
 from bkctl.cluster.open_store import OpenStore
 from bkctl.maintain.verify.messages import CompareJob
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.pool import PoolEvent
+from bkctl.source.dispatch.executor import Executor, StoreJob
 
 
 class RemoteComparisons:

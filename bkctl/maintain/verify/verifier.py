@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.lost_readers import despite_lost_readers
 from bkctl.errors import BkctlError, CorruptionError, UsageError
 from bkctl.maintain.check.file import Finding, group_files_by_range
 from bkctl.maintain.check.log_backup import LogChecker
@@ -56,6 +55,7 @@ from bkctl.repository.catalog.missing_files import find_backups_with_missing_fil
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.log.backup import find_log
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 

@@ -20,8 +20,6 @@ from itertools import chain as chained
 
 from msgspec import Struct
 
-from bkctl.backup.dispatch.resolve_locks import OnlineCluster
-from bkctl.backup.incremental.service_safe_point import GcHold
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.fetch.progress import Advance, ScanProgress
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
@@ -37,6 +35,8 @@ from bkctl.restore.cluster.run import ClusterRequest, loader_for
 from bkctl.restore.overwrite.announce import Announcer
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
+from bkctl.source.dispatch.resolve_locks import OnlineCluster
+from bkctl.source.gc_hold import GcHold
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.finalize.absent_stores import describe_stopped_stores
-from tests.backup.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
+from tests.source.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.usefixtures("one_process")

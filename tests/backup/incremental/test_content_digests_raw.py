@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from rocksdict import AccessType, Options, Rdict
 
-from bkctl.backup.model.request import RegionMapLoader
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
@@ -24,6 +23,7 @@ from bkctl.repository.read.chain_reader import KeyState, open_chain
 from bkctl.repository.retention.delete import plan_deletion
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
+from bkctl.source.model.request import RegionMapLoader
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 from bkctl.store.open_store import SourceOptions

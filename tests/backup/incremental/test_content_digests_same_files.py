@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.worker import txn_range
 from bkctl.mvcc.scan import changed_scan
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.region_map import RegionMap
+from bkctl.source.worker import txn_range
 from tests.regions.maps import txn_region
 from tests.support.backup_schedule import Nights, at
 from tests.support.inline_execution import inline

@@ -16,13 +16,13 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.resolve_locks import AskCluster
 from bkctl.backup.parts import part
-from bkctl.backup.plan import tidb_safe_point as stored_safe_point
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.loaded_chain import load_backup
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.resolve_locks import AskCluster
+from bkctl.source.plan import tidb_safe_point as stored_safe_point
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import ACKED, END_TS

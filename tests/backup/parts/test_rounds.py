@@ -15,13 +15,13 @@ from bkctl.backup.parts import register, run_round
 from bkctl.backup.parts.finished_ranges import as_final
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.plan import tidb_safe_point
 from bkctl.errors import CancelledError
+from bkctl.source.plan import tidb_safe_point
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.dask.stores import figures
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
+from tests.source.dask.stores import figures
 from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import unpack
 
@@ -131,9 +131,7 @@ def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
     assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
     assert "--gc-ttl 0s" in shlex.join(state_of(fleet, 2).options)
     # The same holds if PD does not accept the service safe point.
-    monkeypatch.setattr(
-        "bkctl.backup.incremental.service_safe_point.GcHold.begin", lambda *_, **__: False
-    )
+    monkeypatch.setattr("bkctl.source.gc_hold.GcHold.begin", lambda *_, **__: False)
     done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "25h", "--no-resolve-locks")
     assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
     assert "--gc-ttl 90000s" in shlex.join(state_of(fleet, 2).options)

@@ -23,7 +23,7 @@ KEY = ("--crypter.method", "aes256-ctr", "--crypter.key", "0f" * 32)
 _WATCHED = """
 import os
 from pathlib import Path
-from bkctl.backup.worker import main as worker, uploader as saver
+from bkctl.source.worker import main as worker, uploader as saver
 from bkctl.maintain.merge import worker as merge_worker
 from bkctl.maintain.fetch import download as files
 from bkctl.sst.write import writer

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.backup.layered import LayeredStore
-from tests.backup.plan.test_damaged_store import sst_files
 from tests.restore.rows import rows_of
+from tests.source.plan.test_damaged_store import sst_files
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.thorough

@@ -13,7 +13,7 @@ import pytest
 from bkctl.commands.doctor.command_line import new_directory
 from bkctl.ui.reports.diagnoses import shell_command
 from examples.tikv_store import TikvStore
-from tests.backup.plan.test_damaged_store import sst_files
+from tests.source.plan.test_damaged_store import sst_files
 from tests.support.console import bkctl
 from tests.support.crashed_stores import Log, made, write
 from tests.tidb.made import MadeTidb

@@ -26,7 +26,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         counts.append(count)
         return started_pool(count, *args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr("bkctl.backup.dispatch.local_executor.started_pool", counted)
+    monkeypatch.setattr("bkctl.source.dispatch.local_executor.started_pool", counted)
     return counts
 
 

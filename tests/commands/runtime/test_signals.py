@@ -231,7 +231,7 @@ def test_signals_during_shutdown_do_not_change_the_exit_code(
 
 _HUNG_UP = """
 import os, signal, sys
-from bkctl.backup.dispatch import dispatcher as run
+from bkctl.source.dispatch import dispatcher as run
 submit = run.BackupRun._submit
 
 def hung_up(self, numbers):

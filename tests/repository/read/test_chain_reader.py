@@ -17,12 +17,12 @@ from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
-from tests.backup.model import test_key_coverage as clusters
 from tests.backup.test_pipeline_encryption import KEY, OTHER
-from tests.backup.worker.test_raw_range_api_v2 import RawHistory, take
 from tests.conftest import SampleStore
 from tests.maintain.merge.chains import END, WEEK, shared_chain
 from tests.restore.rows import rows_of
+from tests.source.model import test_key_coverage as clusters
+from tests.source.worker.test_raw_range_api_v2 import RawHistory, take
 from tests.support.oracles import require_shared
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of

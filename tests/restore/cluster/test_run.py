@@ -98,7 +98,7 @@ def test_full_stores_are_reported_and_left_in_normal_mode(
         cluster.faults.next("MultiIngest", Fault.FULL, times=1000)
         # The command would try for two minutes.
         request = ClusterRequest(what, cluster.pd_address, deadline=1.0)
-        with pytest.raises(ClusterError, match="store 1 is full; free some space.*; tried for"):
+        with pytest.raises(ClusterError, match=r"store 1 is full; free some space.*; tried for"):
             restore_into_cluster(request, print)
         assert cluster.is_normal
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import parse_timestamp
-from tests.backup.worker.test_raw_range_api_v2 import held
+from tests.source.worker.test_raw_range_api_v2 import held
 from tests.support.console import bkctl
 from tests.support.real_stores import raw_pairs, truth
 from tests.support.soak import some

@@ -28,8 +28,8 @@ TIMEOUT = 120.0
 """The seconds after which a command counts as hung."""
 
 _UNUSED = (
-    "bkctl.backup.dask",
-    "bkctl.backup.topology",
+    "bkctl.source.dask",
+    "bkctl.source.topology",
     "bkctl.bench",
     "bkctl.codec.proto",
     "bkctl.commands.bench",

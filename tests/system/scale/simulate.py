@@ -29,9 +29,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.model.key_coverage import compute_coverage
-from bkctl.backup.model.request import BackupRequest
-from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
 from bkctl.bench.stores import END_TS, KINDS, make_store
 from bkctl.codec.memcomparable import encode
@@ -50,6 +47,9 @@ from bkctl.repository.backupmeta.names import (
     backup_file_name,
     default_backup_name,
 )
+from bkctl.source.model.key_coverage import compute_coverage
+from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.scope import Scope
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 

@@ -1,0 +1,80 @@
+"""Hold back GC from the moment that a backup has its timestamp, while its stores are being opened.
+
+Which backup is continued or resumed is known only once the stores are open. Until then, the service
+safe point covers the newest candidate of each store. It does not simply cover all that GC has left:
+runs that overlap would then hand the same safe point to each other, and GC would never advance.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from bkctl.errors import StorageError
+from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.summary import BackupState
+from bkctl.storage.url import open_storage
+
+if TYPE_CHECKING:
+    from bkctl.source.model.request import BackupRequest
+
+
+@contextlib.contextmanager
+def holding_gc(request: BackupRequest, *, in_round: bool = False) -> Iterator[None]:
+    """Keep the request's service GC safe point, if it has one, during the block.
+
+    Enter the block before any store is opened. `in_round` means that the backup may adopt the time
+    range of a `--part` backup that another store has started.
+    """
+    hold, scope = request.gc_hold, request.scope
+    if hold is None:
+        yield
+        return
+    with hold:
+        cluster_id = hold.reserve((scope.start_ts, scope.end_ts))
+        is_open = request.incremental or request.start_by_clock or request.resume_newest or in_round
+        if cluster_id and is_open:
+            # The backup itself reports a repository that cannot be read.
+            with contextlib.suppress(StorageError), open_storage(request.storage) as storage:
+                catalog = read_catalog(storage)
+                hold.reserve(
+                    (
+                        *_base_timestamps(catalog, request, cluster_id),
+                        *_unfinished_timestamps(catalog, request, cluster_id, in_round=in_round),
+                    )
+                )
+        yield
+
+
+def _base_timestamps(catalog: Catalog, request: BackupRequest, cluster_id: int) -> Iterator[int]:
+    """Yield the end timestamps of the backups that an incremental backup may continue from."""
+    if not (request.incremental or request.start_by_clock):
+        return
+    latest = request.scope.end_ts if request.incremental else request.scope.start_ts
+    newest: dict[object, int] = {}
+    for backup in catalog.backups:
+        facts = backup.facts
+        if backup.is_whole and facts.cluster_id == cluster_id and (facts.end_ts or 0) <= latest:
+            data = facts.store_id, facts.mode, facts.window, facts.tables, facts.key_check
+            newest[data] = max(newest.get(data, 0), facts.end_ts or 0)
+    yield from newest.values()
+
+
+def _unfinished_timestamps(
+    catalog: Catalog, request: BackupRequest, cluster_id: int, *, in_round: bool
+) -> Iterator[int]:
+    """Yield the start and end timestamps of the unfinished backups that this run may continue."""
+    if not (request.resume_newest or in_round):
+        return
+    claims = [
+        backup.claim
+        for backup in catalog.backups
+        if backup.state is BackupState.UNFINISHED
+        and backup.claim is not None
+        and (backup.claim.cluster_id, backup.claim.is_parted) == (cluster_id, in_round)
+        and request.name in (None, backup.name)
+    ]
+    claims.sort(key=lambda claim: claim.started_at)
+    for claim in {(each.store_id, each.mode, each.window): each for each in claims}.values():
+        yield from (claim.start_ts or 0, claim.end_ts or 0)

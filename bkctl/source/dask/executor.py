@@ -1,0 +1,431 @@
+"""Run a backup on several machines through Dask, reading each range where its store is.
+
+Dask workers declare the stores they can read as resources: `dask worker tcp://… --resources
+"store-4=2"`. For each store, one worker starts an agent, which snapshots the store and takes part
+in replica selection. Other workers with that resource, including replacements for lost workers,
+take their own snapshot and apply the same decisions. All must reach the same state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.stores import Stores
+from bkctl.errors import SourceError, WorkerDiedError
+from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.names import MAX_WRITER
+from bkctl.source.dask.cluster_file import ClusterStore
+from bkctl.source.dask.locks import RemoteLockDecisions, decide_locks
+from bkctl.source.dask.open_stores import (
+    Readers,
+    RemoteOpener,
+    RemoteStores,
+    StoreFailedError,
+    how_to_start,
+    open_source,
+)
+from bkctl.source.dask.remote import RemoteAgent, RemoteLockWatch, RemoteSource
+from bkctl.source.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
+from bkctl.source.dask.store import WorkerStore
+from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.source.dispatch.unchanged_files import Changes
+from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.storage.url import StorageSpec
+from bkctl.store.open_store import SourceOptions
+
+GRACE_SECONDS = 30.0
+"""How long to wait for a Dask worker when a store has none."""
+
+_ATTEMPTS = 3
+_STOPPING_SECONDS = 15.0
+_STEP_SECONDS = 0.5
+
+
+class _Sent(Struct, eq=False):
+    """An unfinished batch of key ranges, with the remote process and Dask future that run it."""
+
+    job: RangeJob | StoreJob
+    agent: RemoteAgent
+    future: Any
+
+
+class DaskExecutor:
+    """An executor that runs backup jobs on the stores' own machines, through Dask workers.
+
+    All methods must be called from one thread.
+    """
+
+    reaches_local_files = False
+
+    def __init__(
+        self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
+    ) -> None:
+        """Create an executor that backs up `stores` through the workers of a Dask scheduler.
+
+        If no Dask worker can read a store, the executor waits up to `grace` seconds for one to
+        join.
+        """
+        self._scheduler, self._stores, self._grace = scheduler, stores, grace
+        self._snapshots: list[Sequence[Readers]] = []
+        self._shared_files: list[Path] = []
+        # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
+        self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
+        self._topic = scheduler.subscribe(self._inbox.put)
+        self._sent: dict[int, _Sent] = {}
+        self._tokens = self._processes = 0
+        self._writers: set[int] = set()
+        self._stopped_at: float | None = None
+        self._rate_share = 1
+        self._decisions: RemoteLockDecisions | None = None
+
+    @property
+    def _readers(self) -> Sequence[Readers]:
+        """The readers of the newest set of store snapshots that is still open."""
+        while self._snapshots and self._snapshots[-1][0].is_over:
+            self._snapshots.pop()
+        return self._snapshots[-1] if self._snapshots else ()
+
+    # The Executor interface.
+
+    def share_file(self, path: Path) -> None:
+        """Send a copy of the file to the stores' machines, in place of any earlier shared file."""
+        self._shared_files = [path]
+        for own in self._readers:
+            for agent in own.agents:
+                self._send_file(agent, path)
+
+    @staticmethod
+    def _send_file(agent: RemoteAgent, path: Path) -> None:
+        # The job that is sent next reports the loss, and is repeated elsewhere.
+        with contextlib.suppress(ReaderLostError):
+            agent.ask(WorkerStore.receive_file, path, path.read_bytes())
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._sent) or any(own.waiting for own in self._readers)
+
+    @property
+    def free(self) -> int:
+        return sum(self.room_in(view) for view in range(len(self._readers)))
+
+    def jobs_in(self, view: int) -> int:
+        return max(1, self._readers[view].slots)
+
+    def room_in(self, view: int) -> int:
+        own = self._readers[view]
+        slots = max(1, sum(agent.slots for agent in own.agents))
+        taken = sum(map(self._running_jobs, own.agents))
+        return max(0, slots - taken - len(own.waiting))
+
+    def _running_jobs(self, agent: RemoteAgent) -> int:
+        return sum(sent.agent is agent for sent in self._sent.values())
+
+    def staff(self, parts: int) -> int:
+        """Start store-reading processes on further Dask workers, in the background.
+
+        Return how many backup jobs can run at once, at most `parts`, the number of key ranges.
+        """
+        for own in self._readers:
+            if not own.first.is_live:
+                self._start_extra_agents(own)
+        self._rate_share = max(1, sum(len(own.agents) + len(own.joining) for own in self._readers))
+        return max(1, min(sum(own.slots for own in self._readers), parts))
+
+    def submit(self, job: RangeJob | StoreJob) -> None:
+        own = self._readers[job.view if isinstance(job, StoreJob) else job.ranges[0][1].view]
+        own.waiting.append(job)
+        self._dispatch(own)
+
+    def cancel(self) -> None:
+        """Ask all remote processes to stop backing up; jobs that do not stop in
+        time are abandoned.
+        """
+        self._stopped_at = time.monotonic()
+        for own in self._readers:
+            own.waiting.clear()
+            for agent in own.agents:
+                run_in_daemon_thread(agent.cancel)
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        """Wait up to `timeout` seconds for events; raise WorkerDiedError if the
+        scheduler is lost.
+        """
+        events: list[PoolEvent] = []
+        until = None if timeout is None else time.monotonic() + timeout
+        while True:
+            self._update_workers(events)
+            left = _STEP_SECONDS if until is None else until - time.monotonic()
+            with contextlib.suppress(queue.Empty):
+                pause = 0.0 if events else max(0.0, min(_STEP_SECONDS, left))
+                self._take(*self._inbox.get(timeout=pause), events)
+                while True:
+                    self._take(*self._inbox.get_nowait(), events)
+            for own in self._readers:
+                self._dispatch(own)
+            if events or not self.busy or (until is not None and time.monotonic() >= until):
+                return events
+
+    def dismiss(self) -> None:
+        """Do nothing: the remote backup processes exit when their stores are closed."""
+
+    def find_changes(
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+    ) -> Changes:
+        assert isinstance(source, RemoteSource)
+        return source.find_changes(ranges, start_ts, end_ts)
+
+    def route_locks(
+        self,
+        task: BackupTask,
+        ranges: Sequence[BackupRange],
+        stores: Stores,
+        routes: Sequence[BackupRange] | None,
+    ) -> BackupTask:
+        """Determine the outcome of the transaction locks in the key `ranges` before they are
+        scanned.
+
+        The coordinator does this, because no single machine can read all stores. `task` is returned
+        unchanged.
+        """
+        sources = [own.first for own in self._readers]
+        self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
+        return task
+
+    def is_lost_host_failure(self, message: str) -> bool:
+        return False
+
+    def open_stores(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool],
+        *,
+        chooses: bool,
+        allow_minority: bool,
+    ) -> Stores:
+        """Open the stores on their Dask workers, retrying if a worker is lost.
+
+        Raise UsageError if a store has no worker, or a worker runs another bkctl version.
+        """
+        attempts_left = _ATTEMPTS
+        with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
+            while True:
+                attempts_left -= 1
+                try:
+                    stores = opener.open(self._stores, options[0], allow_minority=allow_minority)
+                except StoreFailedError as e:
+                    if isinstance(e.cause, WorkerLostError) and attempts_left:
+                        continue  # retry with the remaining workers
+                    if is_cancelled() or not self._leave_out(e):
+                        raise e.cause from None
+                    attempts_left = _ATTEMPTS
+                else:
+                    return self._use(stores)
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        """Open some stores again; raise SourceError if one of them cannot be opened."""
+        wanted = [source.agent.store for source in earlier if isinstance(source, RemoteSource)]
+        if any(store not in self._stores for store in wanted):
+            raise SourceError(
+                "cannot read a store again, because it was left out of the backup after a "
+                "failure; check its host, and run the command again"
+            )
+        with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
+            try:
+                return self._use(opener.open(wanted, options, allow_minority=False))
+            except StoreFailedError as e:
+                raise SourceError(str(e.cause)) from None
+
+    def watch_locks(self, source: OpenStore) -> RemoteLockWatch:
+        assert isinstance(source, RemoteSource)
+        return RemoteLockWatch(source.agent)
+
+    def _use(self, stores: RemoteStores) -> Stores:
+        self._snapshots.append(stores.readers)
+        for own in stores.readers:
+            self._register_agent(own, own.first.agent)
+        return stores
+
+    def _leave_out(self, failed: StoreFailedError) -> bool:
+        """Remove a store that cannot be opened if that is allowed; return whether it was."""
+        return False
+
+    def _storage_for(
+        self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
+    ) -> StorageSpec:
+        """Return how an agent's machine opens a storage; `staging` is set if it writes files."""
+        return spec
+
+    # Running.
+
+    def _dispatch(self, own: Readers) -> None:
+        while own.waiting and self._stopped_at is None:
+            free = [agent for agent in own.agents if self._running_jobs(agent) < agent.slots]
+            if not free:
+                return
+            agent = min(free, key=lambda each: self._running_jobs(each) / each.slots)
+            self._send(own.waiting.popleft(), agent)
+
+    def _send(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> None:
+        self._tokens += 1
+        token = self._tokens
+        future = agent.run(self._adapted(job, agent), self._topic, token)
+        self._sent[token] = _Sent(job, agent, future)
+        future.add_done_callback(lambda _: self._inbox.put((token, [])))
+
+    def _adapted(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> RangeJob | StoreJob:
+        """Return a job with the storage, rate limit and resolved locks that apply to one agent."""
+        if isinstance(job, StoreJob):
+            storage = self._storage_for(agent, job.job.storage, None)
+            return replace(job, job=replace(job.job, storage=storage))
+        storage = self._storage_for(agent, job.task.storage, job.task.staging)
+        if storage.rate_limit is not None:
+            rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)
+            limit = replace(storage.rate_limit, bytes_per_second=rate)
+            storage = replace(storage, rate_limit=limit)
+        # Each agent generates its own staging key, so that the key never leaves its machine.
+        task = replace(job.task, storage=storage, writer=agent.writer, staging_cipher=None)
+        decided = None
+        if self._decisions is not None:
+            decided = self._decisions.within(brange for _, brange in job.ranges)
+        return replace(job, task=task, decided=decided)
+
+    def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
+        """Handle the progress events that a remote machine sent for one backup job.
+
+        `token` identifies the job. The `job_events` are appended to the output list `events`. An
+        empty `job_events` signals that Dask has ended the job's task. A job that is still
+        unfinished at that point is reported as lost.
+        """
+        sent = self._sent.get(token)
+        if sent is None:
+            return
+        if not job_events:  # a job that ends normally reports that before its task ends
+            self._lose(token, f"Dask worker {sent.agent.worker} lost its task", events)
+        for event in job_events:
+            if isinstance(event, JobLost) and event.again is Again.ALL:
+                self._lose_agent(sent.agent, event.reason, events)
+                return
+            if not isinstance(event, Emitted):
+                self._sent.pop(token).future.release()
+            worker = sent.agent.first_worker + event.worker
+            events.append(replace(event, worker=worker, job=sent.job))
+
+    # Losing and gaining workers.
+
+    def _update_workers(self, events: list[PoolEvent]) -> None:
+        """Handle workers that have joined or left, and fail the jobs of stores left without a
+        worker.
+        """
+        if self._scheduler.is_lost:
+            raise WorkerDiedError(
+                f"the connection to the Dask scheduler {self._scheduler.address} broke; the "
+                "backup is not finalized. Run it again with --resume to keep the finished ranges"
+            )
+        now, present = time.monotonic(), self._scheduler.present
+        if self._stopped_at is not None and now - self._stopped_at > _STOPPING_SECONDS:
+            self._sent.clear()
+        for own in self._readers:
+            own.tried &= present
+            for agent in [each for each in own.agents if each.worker.address not in present]:
+                self._lose_agent(agent, f"Dask worker {agent.worker} was lost", events)
+            for address in [address for address, joining in own.joining.items() if joining.done()]:
+                joining = own.joining.pop(address)
+                if error := joining.exception():
+                    own.trouble = str(error)
+                else:
+                    self._register_agent(own, joining.result())
+            if own.without_agent_since is None:
+                continue
+            if self._stopped_at is None and self.busy:
+                self._start_extra_agents(own)
+            if not own.joining and now - own.without_agent_since >= self._grace:
+                why = self._no_worker_message(own)
+                while own.waiting:
+                    events.append(JobLost(0, own.waiting.popleft(), why, Again.NOTHING))
+
+    def _no_worker_message(self, own: Readers) -> str:
+        todo = how_to_start(self._scheduler.address, own.store.id)
+        return (
+            f"store {own.store.id}: the Dask worker that read it was lost, and no replacement "
+            f"joined within {self._grace:.0f} s; {todo}{own.trouble and f' ({own.trouble})'}"
+        )
+
+    def _lose_agent(self, agent: RemoteAgent, why: str, events: list[PoolEvent]) -> None:
+        for own in self._readers:
+            if agent in own.agents:
+                own.agents.remove(agent)
+                own.loss_reason = why
+                # Its Dask worker may still be running, and can start another agent.
+                own.tried.discard(agent.worker.address)
+                if not own.agents:
+                    own.without_agent_since = time.monotonic()
+        agent.release()
+        for token in [token for token, sent in self._sent.items() if sent.agent is agent]:
+            self._lose(token, why, events)
+
+    def _lose(self, token: int, why: str, events: list[PoolEvent]) -> None:
+        sent = self._sent.pop(token)
+        sent.future.cancel()
+        events.append(JobLost(sent.agent.first_worker, sent.job, why, Again.ALL))
+
+    def _start_extra_agents(self, own: Readers) -> None:
+        """Start a reader process for one store on each untried Dask worker that can access the
+        store.
+        """
+        for worker in self._scheduler.workers:
+            if own.store.id in worker.slots and worker.address not in own.tried:
+                own.tried.add(worker.address)
+                own.joining[worker.address] = run_in_daemon_thread(
+                    partial(self._start_matching_agent, own, worker)
+                )
+
+    def _start_matching_agent(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
+        """Start a further process that reads a store on `worker`, and return its handle.
+
+        Its snapshot must have the same data as the snapshot from which the backup was planned. This
+        runs in a background thread.
+        """
+
+        def is_over() -> bool:
+            return own.is_over or self._stopped_at is not None
+
+        source = open_source(self._scheduler, worker, own.store, own.options, is_over, follows=own)
+        return source.agent
+
+    def _register_agent(self, own: Readers, agent: RemoteAgent) -> None:
+        own.agents.append(agent)
+        own.tried.add(agent.worker.address)
+        own.without_agent_since = None
+        agent.first_worker = self._processes
+        self._processes += agent.slots
+        # Used in file names: unique among agents, and unlikely to repeat in another run.
+        while (number := 1 + secrets.randbelow(MAX_WRITER)) in self._writers:
+            pass
+        self._writers.add(number)
+        agent.writer = number
+        for path in self._shared_files:
+            self._send_file(agent, path)
+
+
+@contextlib.contextmanager
+def dask_executor(address: str, stores: Sequence[ClusterStore]) -> Iterator[DaskExecutor]:
+    """Connect to the Dask scheduler at `address` (tcp:// or tls://), and yield
+    an executor for it.
+    """
+    with Scheduler(address) as scheduler:
+        yield DaskExecutor(scheduler, stores)

@@ -1,0 +1,289 @@
+"""Open stores on other machines as one source: start an agent for each, and select replicas."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec import Struct, field
+
+from bkctl.cluster.replica_choice import Choice
+from bkctl.cluster.replica_selection import Each, Election, Renew
+from bkctl.cluster.spread import spread_over_stores
+from bkctl.cluster.stores import Stores, combined_store_options, no_raft_log
+from bkctl.errors import (
+    AccessError,
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    SourceError,
+    StorageError,
+    UsageError,
+    WorkerDiedError,
+)
+from bkctl.source.dask.cluster_file import ClusterStore
+from bkctl.source.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
+from bkctl.source.dask.scheduler import RESOURCE, DaskWorker, Scheduler
+from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.worker.messages import RangeJob
+from bkctl.store.open_store import SourceOptions
+
+_PAUSE_SECONDS = 0.5
+_JOINING_SECONDS = 10.0
+_T = TypeVar("_T")
+
+
+class StoreFailedError(Exception):
+    """One of the stores cannot be opened; `cause` is the error, which names the store."""
+
+    def __init__(self, store: ClusterStore, cause: BkctlError) -> None:
+        super().__init__(str(cause))
+        self.store, self.cause = store, cause
+
+
+class Readers(Struct, eq=False):
+    """The state of the remote processes (agents) that read one TiKV store in a Dask backup.
+
+    - `first`: the store as its first agent opened it. The backup plan is based on this
+      snapshot.
+    - `chosen`: the Regions to read from this store.
+    - `waiting`: the backup jobs for which no agent is free.
+    - `joining`: the agents that are still starting, by Dask worker address.
+    - `is_over`: set to make the starting agents give up.
+    - `tried`: the addresses of Dask workers on which no further agent should be started.
+    - `without_agent_since`: the monotonic time at which the last agent was lost.
+    - `loss_reason`: why the last agent was lost.
+    - `trouble`: the reason why no replacement agent could be started.
+    """
+
+    store: ClusterStore
+    options: SourceOptions
+    first: RemoteSource
+    slots: int
+    chosen: Sequence[Choice] = ()
+    agents: list[RemoteAgent] = field(default_factory=list)
+    waiting: deque[RangeJob | StoreJob] = field(default_factory=deque)
+    joining: dict[str, futures.Future[RemoteAgent]] = field(default_factory=dict)
+    tried: set[str] = field(default_factory=set)
+    without_agent_since: float | None = None
+    loss_reason: str = ""
+    trouble: str = ""
+    is_over: bool = False
+
+
+class RemoteStores(Stores):
+    """TiKV stores that are open on other machines, with the remote processes that read them."""
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        readers: Sequence[Readers],
+        choices: dict[int, Choice] | None,
+        *,
+        allow_minority: bool,
+    ) -> None:
+        super().__init__([own.first for own in readers], choices, allow_minority=allow_minority)
+        self._scheduler, self.readers = scheduler, readers
+
+    def close(self) -> None:
+        """Stop all remote processes that read the stores, including those that
+        are still starting.
+        """
+        agents: list[RemoteAgent] = []
+        for own in self.readers:
+            own.is_over = True
+        for own in self.readers:
+            arrived, _ = futures.wait(own.joining.values(), _JOINING_SECONDS)
+            agents += own.agents
+            agents += [each.result() for each in arrived if each.exception() is None]
+            own.agents.clear()
+            own.joining.clear()
+        close_agents(self._scheduler, agents)
+
+
+class RemoteOpener:
+    """Opens stores on their machines, and keeps the healthy ones open if one of them fails.
+
+    Call `close` to release the snapshots that no `open` has returned.
+    """
+
+    def __init__(
+        self, scheduler: Scheduler, grace: float, is_cancelled: Callable[[], bool]
+    ) -> None:
+        self._scheduler, self._grace, self._is_cancelled = scheduler, grace, is_cancelled
+        self._started: dict[int, RemoteSource] = {}
+
+    def open(
+        self, stores: Sequence[ClusterStore], options: SourceOptions, *, allow_minority: bool
+    ) -> RemoteStores:
+        """Open the stores concurrently, and select a replica of each Region.
+
+        Each store is opened on the Dask worker that can run the most jobs for it. Raise
+        StoreFailedError if a store cannot be opened, or still has no worker after `grace` seconds.
+        The next call then reuses the snapshots of the others.
+        """
+        # The options differ only in their paths, which `ClusterStore` supplies.
+        options = combined_store_options([options] * len(stores))[0]
+        workers = _find_workers(self._scheduler, stores, self._grace, self._is_cancelled)
+        # A finished snapshot cannot apply the entries that another selection may need.
+        for store_id in [n for n, source in self._started.items() if source.is_finished]:
+            self._drop(store_id)
+
+        def start(number: int) -> RemoteSource:
+            store = stores[number]
+            if store.id not in self._started:
+                best = max(workers[store.id], key=lambda worker: worker.slots[store.id])
+                self._started[store.id] = open_source(
+                    self._scheduler, best, store, options, self._is_cancelled
+                )
+            return self._started[store.id]
+
+        def renew(number: int) -> RemoteSource | None:
+            if not sources[number].is_running():
+                return None
+            self._drop(stores[number].id)
+            sources[number] = start(number)
+            if not sources[number].has_log:
+                raise no_raft_log(Path(stores[number].label))
+            return sources[number]
+
+        with futures.ThreadPoolExecutor(len(stores)) as threads:
+
+            def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
+                return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
+
+            sources = each(start, range(len(stores)))
+            choices = _elect(sources, each, renew, allow_minority)
+        readers = []
+        for number, store in enumerate(stores):
+            source = self._started.pop(store.id)
+            usable_workers = [source.agent.worker] if source.is_live else workers[store.id]
+            slots = sum(worker.slots[store.id] for worker in usable_workers)
+            chosen = [
+                choice
+                for choice in (choices or {}).values()
+                if choice.best is not None and not choice.unfit and choice.best.number == number
+            ]
+            readers.append(Readers(store, options, source, slots, chosen))
+        return RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
+
+    def close(self) -> None:
+        """Stop the agents whose stores are not in use."""
+        close_agents(self._scheduler, [source.agent for source in self._started.values()])
+        self._started.clear()
+
+    def _drop(self, store_id: int) -> None:
+        if (source := self._started.pop(store_id, None)) is not None:
+            close_agents(self._scheduler, [source.agent])
+
+    def _ask(self, store: ClusterStore, ask: Callable[[], _T]) -> _T:
+        try:
+            return ask()
+        except (SourceError, AccessError, CorruptionError, StorageError, WorkerDiedError) as e:
+            cause: BkctlError = e
+        except (UsageError, CancelledError):
+            raise
+        except BkctlError as e:  # for example, the host's disk is full or its worker is silent
+            cause = e
+        self._drop(store.id)
+        raise StoreFailedError(store, cause)
+
+
+def _find_workers(
+    scheduler: Scheduler,
+    stores: Sequence[ClusterStore],
+    grace: float,
+    is_cancelled: Callable[[], bool],
+) -> dict[int, list[DaskWorker]]:
+    """Map each store ID to its Dask workers; raise StoreFailedError if one has none after `grace`
+    seconds.
+    """
+    until = time.monotonic() + grace
+    pause = threading.Event()
+    while True:
+        scheduler.look()
+        found = {
+            store.id: [worker for worker in scheduler.workers if store.id in worker.slots]
+            for store in stores
+        }
+        missing_store = next((store for store in stores if not found[store.id]), None)
+        if missing_store is None:
+            return found
+        if time.monotonic() >= until or is_cancelled():
+            reason = (
+                "the connection to its host was lost"
+                if missing_store.name
+                else f"no Dask worker of {scheduler.address} can read it; "
+                f"{how_to_start(scheduler.address, missing_store.id)}"
+            )
+            raise StoreFailedError(missing_store, UsageError(f"{missing_store.label}: {reason}"))
+        pause.wait(_PAUSE_SECONDS)
+
+
+def _elect(
+    sources: Sequence[RemoteSource], each: Each, renew: Renew, minority: bool
+) -> dict[int, Choice] | None:
+    without_log = [source for source in sources if not source.has_log]
+    if not without_log:
+        choices = Election(sources, allow_minority=minority, each=each).hold(renew)
+        surveys = [source.replica_statuses for source in sources]
+        return spread_over_stores(choices, surveys, [source.ident.store_id for source in sources])
+    for source in sources:
+        source.finish()
+    if len(sources) > 1:
+        raise no_raft_log(without_log[0].path)
+    return None
+
+
+def open_source(
+    scheduler: Scheduler,
+    worker: DaskWorker,
+    store: ClusterStore,
+    options: SourceOptions,
+    is_cancelled: Callable[[], bool],
+    follows: Readers | None = None,
+) -> RemoteSource:
+    """Take a snapshot of a TiKV store on a Dask worker's machine, and return a proxy that reads it.
+
+    Pass `follows` if other Dask workers already read this store for the backup. The new snapshot
+    must then hold the same data as the snapshot that they read.
+
+    Raise UsageError if the data differs, or if the `--cluster` file has no path for this worker.
+    """
+    about = scheduler.ask_about(worker)
+    own = store.options_on(options, worker.name, worker.host, about.host)
+    if own is None:
+        raise UsageError(
+            f"the --cluster file lists no data directory of store {store.id} for Dask worker "
+            f"{worker} on {about.host}. Add the path, or remove {RESOURCE}{store.id} from that "
+            "worker's --resources"
+        )
+    agent = RemoteAgent(scheduler, worker, about, store, is_cancelled)
+    try:
+        source = RemoteSource(agent, own)
+        if follows is not None:
+            source.follow(follows.first)
+            if snapshot_mismatch := difference(source, follows.first, follows.chosen):
+                raise UsageError(
+                    f"{store.label} on {agent.host}: {snapshot_mismatch}, so this Dask worker "
+                    "cannot take part in the backup; remove this store from its --resources, and "
+                    "run the command again"
+                )
+    except BaseException:
+        close_agents(scheduler, [agent])
+        raise
+    return source
+
+
+def how_to_start(address: str, store: int) -> str:
+    """Return the remedy for a store without a Dask worker, including the command to start one."""
+    return (
+        f"start a worker on the store's machine: dask worker {address} --resources "
+        f"{RESOURCE}{store}=2"
+    )

@@ -1,0 +1,233 @@
+"""Hold a store open in its remote agent, answer the coordinator's requests, and
+adapt jobs to it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct, structs
+
+from bkctl.cluster.raft_apply.replayer import RaftReplayer
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.errors import WorkerDiedError
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.mvcc.format.lock import parse_lock
+from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
+from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch import unchanged_files as changes
+from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.dispatch.unchanged_files import Changes
+from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
+from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.storage.url import RELAY
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.space_guard import Needs, Release
+from bkctl.store.titan.manifest import BlobFileMeta
+
+
+class RemoteStoreFacts(Struct, frozen=True):
+    """The properties of a TiKV store that a remote agent reports after it has opened the store."""
+
+    ident: StoreIdent
+    path: Path
+    db_dir: Path
+    families: tuple[str, ...]
+    is_live: bool
+    is_encrypted: bool
+    is_ttl_known: bool
+    is_log_ignored: bool
+    has_regions: bool
+    replica_statuses: tuple[ReplicaStatus, ...]
+    live_files: tuple[LiveFile, ...]
+    blob_files: tuple[BlobFileMeta, ...]
+    written_at: float
+
+
+class WorkerStore:
+    """A TiKV store that a remote agent holds open on behalf of the backup coordinator.
+
+    Call `open` before any other method. Methods raise BkctlError on failure.
+    """
+
+    _source: RaftSource
+    _replaying: AbstractContextManager[RaftReplayer | None]
+    _replayer: RaftReplayer | None
+    _watch: LockWatch
+
+    def __init__(self, is_cancelled: Callable[[], bool]) -> None:
+        self._is_cancelled = is_cancelled
+        self._held = ExitStack()
+        self._staging: Path | None = None
+        self._place = ""
+        self._received: dict[Path, Path] = {}
+        self._tasks: tuple[BackupTask, BackupTask] | None = None
+
+    def open(self, options: SourceOptions, place: str) -> bool:
+        """Take a snapshot of the TiKV store, and return whether the store has a Raft log.
+
+        If it has one, the caller must replay the log with `apply`. `place` is a unique ID for this
+        process. Backup jobs carry that ID to show which process holds the snapshot they refer to.
+        """
+        self._place = place
+        self._source = RaftSource(options, self._is_cancelled, is_led=True)
+        self._held.callback(self._source.close)
+        self._replaying = self._source.replaying()
+        self._replayer = self._replaying.__enter__()
+        return self._replayer is not None
+
+    def is_live(self) -> bool:
+        return self._source.is_live
+
+    def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
+        """Return the store's identity and replica statuses; the store must have a Raft log."""
+        assert self._replayer is not None
+        return self._replayer.read()
+
+    def apply(self, decided: Mapping[int, int]) -> tuple[ReplicaStatus, ...]:
+        assert self._replayer is not None
+        return self._replayer.apply(decided)
+
+    def finish(self) -> RemoteStoreFacts:
+        """Finish applying the Raft log and opening the store, and return the store's properties."""
+        source = self._source
+        if self._replayer is not None:
+            self._replayer.finish()
+        self._replaying.__exit__(None, None, None)
+        source.finish_opening()
+        if not source.options.point_in_time:
+            check_untracked_ssts(source)
+        return RemoteStoreFacts(
+            ident=source.ident,
+            path=source.path,
+            db_dir=source.db_dir,
+            families=tuple(source.families),
+            is_live=source.is_live,
+            is_encrypted=source.is_encrypted,
+            is_ttl_known=source.is_ttl_known,
+            is_log_ignored=source.is_log_ignored,
+            has_regions=source.has_region_records(),
+            replica_statuses=source.replica_statuses,
+            live_files=source.live_files(),
+            blob_files=source.blob_files,
+            written_at=source.written_at,
+        )
+
+    def region_records(self) -> list[tuple[bytes, bytes]]:
+        return list(self._source.region_records())
+
+    def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
+        return list(self._source.records(family, lower, upper))
+
+    def held_back_bytes(self) -> int:
+        return self._source.held_back_bytes()
+
+    def keep_only(self, needs: Needs) -> Release | None:
+        return self._source.keep_only(needs)
+
+    def watch_locks(self) -> None:
+        """Start to watch for the end of locks, from the time of the snapshot."""
+        self._watch = LockWatch(self._source.options, self._source.mark)
+        self._held.callback(self._watch.close)
+
+    def look_at_locks(self, query: LockQuery) -> LockNews:
+        return self._watch.look(query)
+
+    def without(self, files: Iterable[LiveFile]) -> Path:
+        return self._source.without(files)
+
+    def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
+        return changes.find_changes(self._source, ranges, start_ts, end_ts)
+
+    def blocking_locks(
+        self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the transaction locks in the key ranges `spans` that block a read at `end_ts`.
+
+        Each lock is a key-value pair of the lock column family. A transaction can have millions of
+        locks, so only its first in each key range is returned.
+        """
+        found: dict[tuple[int, int, bytes], tuple[bytes, bytes]] = {}
+        for number, span in enumerate(spans):
+            for data_key, value in self._source.records("lock", *span):
+                lock = parse_lock(value)
+                if lock.blocks(decode_data_key(data_key), end_ts):
+                    found.setdefault((number, lock.start_ts, lock.primary), (data_key, value))
+        return list(found.values())
+
+    def owns_file(self, path: Path) -> bool:
+        """Return whether this machine has a file at `path` that belongs to this process's user."""
+        try:
+            return path.stat().st_uid == os.geteuid()
+        except OSError:
+            return False
+
+    def receive_file(self, path: Path, content: bytes) -> None:
+        """Keep a copy of the coordinator's file `path`, for tasks that refer to that path."""
+        self._received[path] = self._source.add_file(f"shared-{len(self._received)}", [content])
+
+    def localise(self, job: RangeJob | StoreJob) -> RangeJob | StoreJob:
+        """Return a copy of a backup job whose paths are valid on this machine.
+
+        The paths are those of the store snapshot, the staging directory and the rate limit file.
+        """
+        if isinstance(job, StoreJob):
+            if job.place != self._place:
+                raise WorkerDiedError(
+                    "the bkctl process that was reading this store has exited or was restarted"
+                )
+            return job
+        if self._tasks is None or self._tasks[0] != job.task:
+            self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
+        return structs.replace(job, task=self._tasks[1])
+
+    def _local_task(self, task: BackupTask, number: int) -> BackupTask:
+        source = self._source
+        source.rest()
+        view = task.views[number]
+        if view.place != self._place:
+            # The task refers to another agent's snapshot; this agent's full snapshot is equivalent.
+            view = structs.replace(
+                view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
+            )
+        views = (*task.views[:number], view, *task.views[number + 1 :])
+        storage, staging, staging_cipher = task.storage, task.staging, task.staging_cipher
+        if storage.rate_limit is not None:
+            state = source.db_dir.parent / "rate-limit"
+            limit = structs.replace(storage.rate_limit, state=state)
+            storage = structs.replace(storage, rate_limit=limit)
+        if storage.scheme != "local":
+            if task.cipher is not None and storage.scheme != RELAY:
+                refuse_work_dir_in(storage.path, source.options.work_dir)
+            if self._staging is None:
+                folder = PrivateFolder("bkctl-staging-", source.options.work_dir)
+                self._staging = self._held.enter_context(folder)
+            staging = self._staging
+            if source.is_encrypted and task.cipher is None:
+                from bkctl.codec.cipher import random_cipher
+
+                staging_cipher = random_cipher()
+        copies: dict[str, Any] = {
+            name: self._received[value]
+            for name, value in structs.asdict(task).items()
+            if isinstance(value, Path) and value in self._received
+        }
+        return structs.replace(
+            structs.replace(task, **copies),
+            views=views,
+            storage=storage,
+            staging=staging,
+            staging_cipher=staging_cipher,
+        )
+
+    def close(self) -> None:
+        """Close the store, and remove its snapshot and staging directories."""
+        self._held.close()

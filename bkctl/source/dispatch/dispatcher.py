@@ -1,0 +1,346 @@
+"""Dispatch a plan's ranges to workers as they become free, and collect the results.
+
+Each worker takes `batch_size` ranges (more if they are small), backs them up, reports the result of
+each, and takes more until none are left.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Protocol
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from bkctl.errors import LowSpaceError, NoBaseError
+from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
+from bkctl.process.events import DoneRange, Listener
+from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import Content, KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
+from bkctl.source.dispatch.executor import Executor, Runner
+from bkctl.source.dispatch.needed_files import NeededFiles
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.worker.messages import (
+    BackupTask,
+    RangeAdvanced,
+    RangeDone,
+    RangeEvent,
+    RangeFailed,
+    RangeJob,
+    RangesEnded,
+    RangeStarted,
+    StorageUsed,
+)
+
+DEFAULT_BATCH_SIZE = 8
+_POLL_SECONDS = 0.5
+_MAX_DISPATCHES = 3
+_SHARES = 2
+# Limits on the count and total bytes of a batch that is extended with small ranges.
+_MOST_SMALL = 512
+_SMALL_BYTES = 16 << 20
+
+
+class Forward(Protocol):
+    """An interface that hands out, in batches, the key ranges that remain to be backed up."""
+
+    def forward(self, limit: int) -> list[BackupRange]:
+        """Return up to `limit` further ranges, or an empty list if none are left."""
+
+
+class FairShares:
+    """A queue that hands out the key ranges of a backup to workers in batches.
+
+    Batches shrink towards the end, so that all workers finish at about the same time. All ranges of
+    a batch belong to one store, for which the executor can start another job.
+    """
+
+    def __init__(
+        self,
+        ranges: Iterable[BackupRange],
+        executor: Executor,
+        size_of: Callable[[BackupRange], int] | None = None,
+    ) -> None:
+        """Queue the key ranges to back up, grouped by store.
+
+        `size_of` estimates a range's size in bytes. With it, a batch can hold more ranges if they
+        are small.
+        """
+        self._executor, self._size_of = executor, size_of
+        self._left: dict[int, deque[BackupRange]] = {}
+        for brange in ranges:
+            self._left.setdefault(brange.view, deque()).append(brange)
+        self._bytes_left = {
+            view: sum(map(size_of, left)) if size_of else 0 for view, left in self._left.items()
+        }
+
+    def forward(self, limit: int) -> list[BackupRange]:
+        """Return the next key ranges for a worker: up to `limit`, or more if they are small.
+
+        Return an empty list if no ranges are left, or if no worker is free for the stores that have
+        them.
+        """
+        for view, left in self._left.items():
+            if left and self._executor.room_in(view):
+                return self._take(view, limit)
+        return []
+
+    def _take(self, view: int, limit: int) -> list[BackupRange]:
+        """Remove at least one range of a store, and at most a fair share of its count and bytes."""
+        left, shares = self._left[view], self._executor.jobs_in(view) * _SHARES
+        fair = -(-len(left) // shares)
+        if self._size_of is None:
+            return [left.popleft() for _ in range(min(limit, fair))]
+        fair_bytes = self._bytes_left[view] // shares
+        taken = [left.popleft()]
+        size = self._size_of(taken[0])
+        while len(taken) < min(fair, max(limit, _MOST_SMALL)):
+            larger = size + self._size_of(left[0])
+            if larger > fair_bytes or (len(taken) >= limit and larger > _SMALL_BYTES):
+                break
+            size = larger
+            taken.append(left.popleft())
+        self._bytes_left[view] -= size
+        return taken
+
+
+class RunResult(Struct):
+    """The result of backing up a set of key ranges: the files written, and the ranges that failed.
+
+    - `unchanged`: ranges of user keys that needed no file, because they match the base backup.
+    - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
+    - `contents`: digests of the ranges' data, with which the next backup detects changes.
+    - `lost`: the keys that were omitted because of corruption.
+    - `repairs`: warnings about damage that was worked around during the run.
+    - `has_losses`: whether worker processes died, which may have left unreferenced files.
+    - `newest_ts`: the newest commit timestamp seen.
+    - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
+    """
+
+    done: int = 0
+    done_ranges: list[BackupRange] = field(default_factory=list)
+    files: list[BackupFile] = field(default_factory=list)
+    failures: list[RangeFailure] = field(default_factory=list)
+    decided_locks: list[DecidedLock] = field(default_factory=list)
+    cancelled: bool = False
+    has_losses: bool = False
+    unchanged: list[KeyRange] = field(default_factory=list)
+    in_full: list[KeyRange] = field(default_factory=list)
+    lost: list[UncoveredKeys] = field(default_factory=list)
+    contents: list[Content] = field(default_factory=list)
+    newest_ts: int = 0
+    repairs: list[str] = field(default_factory=list)
+    held_back_bytes: int = 0
+
+
+class _PendingRange:
+    """A range that was sent to a worker and has neither finished nor failed."""
+
+    __slots__ = ("backup_range", "dispatches", "started")
+
+    def __init__(self, backup_range: BackupRange) -> None:
+        self.backup_range = backup_range
+        self.dispatches = 0
+        self.started = False
+
+
+class BackupRun:
+    """A loop that sends key ranges to backup workers until every range has finished or failed."""
+
+    def __init__(
+        self,
+        pool: Runner,
+        task: BackupTask,
+        progress: Forward,
+        listener: Listener,
+        *,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        is_cancelled: Callable[[], bool] = lambda: False,
+        numbers: Iterator[int] | None = None,
+        needed: NeededFiles | None = None,
+    ) -> None:
+        self._pool, self._task, self._progress = pool, task, progress
+        self._needed = needed
+        self._listener = listener
+        self._batch_size = batch_size
+        self._is_cancelled = is_cancelled
+        self._open: dict[int, _PendingRange] = {}
+        self._numbers = numbers or itertools.count()
+        self._result = RunResult()
+
+    def run(self) -> RunResult:
+        """Back up all key ranges, and return the files written and the ranges that failed.
+
+        When `is_cancelled` returns true, the workers stop before their next batch of records.
+        """
+        while True:
+            if self._is_cancelled() and not self._result.cancelled:
+                self._result.cancelled = True
+                self._pool.cancel()
+            if self._needed is not None:
+                self._needed.poll()
+            while not self._result.cancelled and self._pool.free and self._submit_next():
+                pass
+            if not self._pool.busy:
+                return self._result
+            for event in self._pool.wait(_POLL_SECONDS):
+                self._handle(event)
+
+    def _submit_next(self) -> bool:
+        ranges = self._progress.forward(self._batch_size)
+        release = self._needed.release_of(ranges[0].view) if self._needed and ranges else None
+        if release is None:
+            self._submit_new(ranges)
+        else:
+            self._result.failures += (
+                RangeFailure(member, LowSpaceError.kind, release.reason)
+                for brange in ranges
+                for member in members_of(brange)
+            )
+        return bool(ranges)
+
+    def _submit_new(self, ranges: Sequence[BackupRange]) -> None:
+        numbers = [next(self._numbers) for _ in ranges]
+        for number, backup_range in zip(numbers, ranges, strict=True):
+            self._open[number] = _PendingRange(backup_range)
+        self._submit(list(numbers))
+
+    def _submit(self, numbers: list[int]) -> None:
+        if not numbers:
+            return
+        for number in numbers:
+            self._open[number].dispatches += 1
+        job = RangeJob(
+            self._task,
+            tuple((number, as_one(self._open[number].backup_range)) for number in numbers),
+        )
+        self._pool.submit(job)
+
+    def _handle(self, event: PoolEvent) -> None:
+        if isinstance(event, JobLost):
+            self._handle_lost_job(event)
+        elif isinstance(event, JobDone):
+            if not self._result.cancelled:
+                for number in self._unfinished(event.job):
+                    self._fail(
+                        event.worker,
+                        number,
+                        "other",
+                        ("the worker finished its job without reporting a result for this range"),
+                    )
+        elif isinstance(event.event, RangesEnded):
+            self._result.newest_ts = max(self._result.newest_ts, event.event.newest_ts)
+            for end in event.event.ends:
+                self._handle_range_event(event.worker, end)
+        else:
+            self._handle_range_event(event.worker, event.event)
+
+    def _handle_range_event(self, worker: int, range_event: RangeEvent) -> None:
+        if isinstance(range_event, RangeStarted):
+            self._open[range_event.number].started = True
+            self._listener.range_started(worker, self._open[range_event.number].backup_range)
+        elif isinstance(range_event, RangeAdvanced):
+            self._listener.advanced(worker, range_event.kvs, range_event.plain_bytes)
+        elif isinstance(range_event, RangeDone):
+            self._done(worker, range_event)
+        elif isinstance(range_event, RangeFailed):
+            self._fail(
+                worker,
+                range_event.number,
+                range_event.kind,
+                range_event.message,
+                range_event.raw_key,
+                range_event.lock,
+            )
+        elif isinstance(range_event, StorageUsed):
+            self._listener.storage_used(range_event.counts)
+
+    def _done(self, worker: int, range_event: RangeDone) -> None:
+        backup_range = self._open.pop(range_event.number).backup_range
+        if self._needed is not None:
+            self._needed.end(backup_range)
+        self._result.done += 1
+        self._result.done_ranges.append(backup_range)
+        self._result.files += range_event.files
+        if backup_range.takes_all and not range_event.is_unchanged:
+            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
+            self._result.in_full.append(keys)
+        if range_event.is_unchanged:
+            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
+            self._result.unchanged.append(keys)
+        if range_event.content:
+            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
+            self._result.contents.append(Content(keys, range_event.content))
+        self._result.decided_locks += range_event.decided_locks
+        done = DoneRange(
+            backup_range,
+            sum(file.total_kvs for file in range_event.files),
+            sum(file.total_bytes for file in range_event.files),
+            sum(file.size for file in range_event.files),
+            range_event.files,
+            range_event.seconds,
+            len(members_of(backup_range)),
+        )
+        self._listener.range_done(worker, done)
+
+    def _fail(
+        self,
+        worker: int,
+        number: int,
+        kind: str,
+        message: str,
+        raw_key: bytes | None = None,
+        lock: BlockingLock | None = None,
+    ) -> None:
+        members = members_of(self._open.pop(number).backup_range)
+        if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
+            self._submit_new([replace(members[0], takes_all=True, is_compared=False)])
+            return
+        if (
+            len(members) > 1
+            and kind not in ("storage", LowSpaceError.kind)
+            and not self._result.cancelled
+        ):
+            # Retry the members separately, so that only the affected ones fail.
+            self._submit_new(members)
+            return
+        for backup_range in members:
+            if self._needed is not None:
+                self._needed.end(backup_range)
+            self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key, lock))
+            self._listener.range_failed(worker, backup_range, kind, message)
+
+    def _handle_lost_job(self, lost: JobLost) -> None:
+        """Retry or fail the unfinished key ranges of a job whose worker process died.
+
+        By default, the range that the worker was scanning fails, and the others are retried a
+        limited number of times. `lost.again` can override this, to retry all ranges or none.
+
+        The dead worker may have left files of the retried ranges in the storage.
+        """
+        self._result.has_losses = True
+        if self._is_cancelled():
+            # A service manager sends its stop signal to all processes, including the workers.
+            return
+        again = []
+        unfinished = self._unfinished(lost.job)
+        in_progress = [number for number in unfinished if self._open[number].started][-1:]
+        for number in unfinished:
+            may_retry = lost.again is Again.ALL or number not in in_progress
+            if lost.again is Again.NOTHING:
+                self._fail(lost.worker, number, "other", lost.reason)
+            elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
+                self._fail(lost.worker, number, "other", f"the worker process died: {lost.reason}")
+            else:
+                self._open[number].started = False
+                again.append(number)
+        if not self._result.cancelled:
+            self._submit(again)
+
+    def _unfinished(self, job: RangeJob) -> list[int]:
+        return [number for number, _ in job.ranges if number in self._open]

@@ -1,0 +1,156 @@
+"""Define the interface to the workers of a backup, whether local or on several machines.
+
+Stores are opened, and ranges are read, on the machine that has the store
+(`StoreSnapshotRef.place`). Results come back as events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any, Protocol, runtime_checkable
+
+from msgspec import Struct
+
+from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.stores import Stores
+from bkctl.mvcc.scan.lock_watch import Watch
+from bkctl.process.pool import PoolEvent
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.unchanged_files import Changes
+from bkctl.source.worker.messages import BackupTask
+from bkctl.store.open_store import SourceOptions
+
+
+class StoreJob(Struct, frozen=True):
+    """Work other than a backup that must run on the machine of a store.
+
+    - `view`: the store's index.
+    - `place`: identifies the remote store snapshot whose paths `job` contains.
+    - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
+    - `job`: a struct with a field `storage`, which is adapted to the store's machine.
+    """
+
+    view: int
+    place: str
+    run: Callable[[Any, Callable[[Any], None], Callable[[], bool]], None]
+    job: Any
+
+
+class Runner(Protocol):
+    """An interface for queuing jobs on worker processes and receiving their progress events.
+
+    `bkctl.process.pool.WorkerPool` implements it.
+    """
+
+    @property
+    def busy(self) -> bool:
+        """Whether any job is queued or running."""
+
+    @property
+    def free(self) -> int:
+        """The number of further jobs that could start immediately."""
+
+    def submit(self, job: Any) -> None:
+        """Queue a job to start when a worker is free.
+
+        `wait` later returns a JobDone event for the job, or a JobLost event if its worker died.
+        """
+
+    def cancel(self) -> None:
+        """Ask running jobs to stop, and discard the queued ones."""
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        """Wait up to `timeout` seconds for events, and return those that occurred."""
+
+
+@runtime_checkable
+class ExcludesStores(Protocol):
+    """An executor that can open the stores of a cluster without one of them."""
+
+    def without_store(self, source: OpenStore) -> AbstractContextManager[None]:
+        """Return a context manager within which `open_stores` leaves out the store `source`."""
+
+
+class Executor(Runner, Protocol):
+    """An interface that opens TiKV stores and runs backup jobs on them, locally or on other
+    machines.
+
+    Each job backs up key ranges of a single store.
+    """
+
+    reaches_local_files: bool
+    """Whether the workers can write to any directory of this machine."""
+
+    def share_file(self, path: Path) -> None:
+        """Make a file of this machine available to the tasks that have its path in a field."""
+
+    def is_lost_host_failure(self, message: str) -> bool:
+        """Return whether a range failed with `message` because its store's host was lost.
+
+        If so, `open_stores` can open the remaining stores without that host.
+        """
+
+    def open_stores(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool],
+        *,
+        chooses: bool,
+        allow_minority: bool,
+    ) -> Stores:
+        """Snapshot the stores of one cluster and apply their Raft logs.
+
+        A store with data in SST files that its MANIFEST does not list is rejected.
+        """
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        """Take new snapshots of only the stores of `earlier`, and select replicas among them.
+
+        `options` are those of any of the cluster's stores. Without a quorum, only committed entries
+        are applied.
+        """
+
+    def watch_locks(self, source: OpenStore) -> Watch:
+        """Start to watch for the end of the transaction locks that are in a store snapshot."""
+
+    def find_changes(
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+    ) -> Changes:
+        """Find the ranges and SST files of a store that can have commits in (start_ts, end_ts]."""
+
+    def jobs_in(self, view: int) -> int:
+        """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
+
+    def room_in(self, view: int) -> int:
+        """Return how many more jobs can start now for the store with index `view`.
+
+        The result is at least 1 if no job is running for that store.
+        """
+
+    def staff(self, parts: int) -> int:
+        """Start enough workers to back up `parts` key ranges, and return how many jobs can run at
+        once.
+        """
+
+    def route_locks(
+        self,
+        task: BackupTask,
+        ranges: Sequence[BackupRange],
+        stores: Stores,
+        routes: Sequence[BackupRange] | None,
+    ) -> BackupTask:
+        """Prepare to resolve the transaction locks in the key `ranges` before workers scan them.
+
+        Return the workers' settings, `task`, updated if necessary. An implementation can look up
+        the outcome of each lock's transaction now, or tell the workers where to look it up.
+
+        `routes` says which store to consult for a transaction, by the key range of its primary key.
+        It is given only for an offline cluster, and is None for a running one.
+        """
+
+    def dismiss(self) -> None:
+        """Let the workers exit because no more jobs will be submitted, without waiting for them."""

@@ -1,0 +1,173 @@
+"""Run a backup's ranges in local worker processes, which are started in advance."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.cluster.salvaged_stores import open_salvaged_stores
+from bkctl.cluster.stores import Elect, Stores, open_stores
+from bkctl.mvcc.scan.lock_watch import LockWatch
+from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
+from bkctl.process.worker import Rest
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here
+from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
+from bkctl.source.worker.key_routes import NAME as ROUTES
+from bkctl.source.worker.key_routes import encode_routes
+from bkctl.source.worker.messages import BackupTask
+from bkctl.store.open_store import SourceOptions
+
+
+def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
+    """Back up the key ranges of a job in a worker process.
+
+    The modules that do the work are imported here, so that the parent process need not load them.
+    """
+    from bkctl.source.worker.main import begin_job
+
+    return begin_job(job, emit, cancelled)
+
+
+def range_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
+    """Return a context manager that starts `count` workers immediately and stops them on exit."""
+    return started_pool(count, run_range_job, "bkctl.source.worker.main")
+
+
+def check_store(source: RaftSource) -> None:
+    """Raise CorruptionError if an open store has data that its MANIFEST does not list."""
+    if not source.options.point_in_time:
+        check_untracked_ssts(source)
+
+
+class LocalExecutor:
+    """A runner of backup jobs in local worker processes, each of which can read any local store."""
+
+    reaches_local_files = True
+
+    def __init__(self, pool: WorkerPool, jobs: int, elect: Elect | None = None) -> None:
+        """Create an executor that runs up to `jobs` backup jobs at once in the worker pool.
+
+        If `elect` is set, it replaces the default method of selecting a replica of each Region.
+        """
+        self.pool = pool
+        self._jobs = jobs
+        self._elect = elect
+
+    def electing(self, elect: Elect) -> LocalExecutor:
+        """Return an executor with the same workers that calls `elect` to select each Region's
+        replica.
+        """
+        return LocalExecutor(self.pool, self._jobs, elect)
+
+    @property
+    def busy(self) -> bool:
+        return self.pool.busy
+
+    @property
+    def free(self) -> int:
+        return self.pool.free
+
+    def submit(self, job: Any) -> None:
+        self.pool.submit(job)
+
+    def cancel(self) -> None:
+        self.pool.cancel()
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        return self.pool.wait(timeout)
+
+    def share_file(self, path: Path) -> None:
+        """Do nothing, because local workers can read the file where it is."""
+
+    def is_lost_host_failure(self, message: str) -> bool:
+        return False
+
+    def open_stores(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool],
+        *,
+        chooses: bool,
+        allow_minority: bool,
+    ) -> Stores:
+        if options[0].salvages:
+            return open_salvaged_stores(
+                options, is_cancelled, check_store, chooses=chooses, allow_minority=allow_minority
+            )
+        stores = open_stores(
+            options,
+            is_cancelled,
+            chooses=chooses,
+            allow_minority=allow_minority,
+            elect=self._elect,
+            jobs=self._jobs,
+        )
+        try:
+            for source in stores.own:
+                check_store(source)
+        except BaseException:
+            stores.close()
+            raise
+        return stores
+
+    def reopen_stores(
+        self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
+    ) -> Stores:
+        own = [source.options for source in earlier if isinstance(source, RaftSource)]
+        return self.open_stores(own, is_cancelled, chooses=True, allow_minority=False)
+
+    def watch_locks(self, source: OpenStore) -> LockWatch:
+        assert isinstance(source, RaftSource)
+        return LockWatch(source.options, source.mark)
+
+    def find_changes(
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+    ) -> Changes:
+        return find_changes_here(source, ranges, start_ts, end_ts)
+
+    def jobs_in(self, view: int) -> int:
+        return self._jobs
+
+    def room_in(self, view: int) -> int:
+        return self.pool.free
+
+    def staff(self, parts: int) -> int:
+        jobs = max(1, min(self._jobs, parts))
+        self.pool.adjust_with(jobs)
+        return jobs
+
+    def route_locks(
+        self,
+        task: BackupTask,
+        ranges: Sequence[BackupRange],
+        stores: Stores,
+        routes: Sequence[BackupRange] | None,
+    ) -> BackupTask:
+        """Tell the workers which store to consult for the status of each key's transaction.
+
+        `routes` are key ranges that each name such a store. They are written to a file, and the
+        workers' settings (`task`) are returned with that file's path. If `routes` is None, `task`
+        is returned unchanged.
+        """
+        if routes is None:
+            return task
+        # Keys of an encrypted store must not be written to a plaintext file.
+        keeper = next((source for source in stores.sources if source.is_encrypted), stores.first)
+        return replace(task, routes=keeper.add_file(ROUTES, encode_routes(routes)))
+
+    def dismiss(self) -> None:
+        self.pool.dismiss()
+
+
+@contextlib.contextmanager
+def backup_workers(count: int) -> Iterator[LocalExecutor]:
+    """Start `count` worker processes, yield an executor for them, and stop them on exit."""
+    with range_workers(count) as pool:
+        yield LocalExecutor(pool, count)

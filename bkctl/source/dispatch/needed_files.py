@@ -1,0 +1,141 @@
+"""Tell the store snapshots which keys a run still reads, so that they can release other files."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.errors import CorruptionError, LowSpaceError
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key, versioned_key
+from bkctl.mvcc.format.lock import parse_lock
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.store.snapshot.space_guard import Needs, Release
+
+if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.regions.plan import BackupRange
+    from bkctl.source.worker.messages import BackupTask
+
+TRANSACTION_DATA = ("write", "default")
+
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
+# Within those limits, the pause between updates is this many times as long as an update.
+_REST_RATIO = 50
+# The range of a lock beyond these is read from a new snapshot if its primary key was released.
+_MOST_LOCKS = 100_000
+
+
+class UnfinishedRanges:
+    """Tracks the unfinished ranges of a run on the snapshots `sources`, by store index."""
+
+    def __init__(
+        self,
+        sources: Sequence[OpenStore],
+        ranges: Collection[BackupRange],
+        families: tuple[str, ...] = TRANSACTION_DATA,
+        *,
+        resolves_at: int | None = None,
+        outputs: tuple[Path, ...] = (),
+        keeps_all: bool = False,
+    ) -> None:
+        """Start with all of `ranges` unfinished, which are read in the column families `families`.
+
+        - `resolves_at`: the timestamp of the read, if it looks up the primary keys of locks.
+        - `outputs`: the local directories that the run writes to.
+        - `keeps_all`: whether the snapshots are read at other keys later, and are only watched.
+        """
+        self._sources, self._keeps_all = sources, keeps_all
+        self._families = families
+        self._outputs = outputs
+        self._left = [_keys(r for r in ranges if r.view == view) for view in range(len(sources))]
+        self._ended: list[BackupRange] = []
+        self._primaries: list[tuple[int, KeyRange, KeyRange]] = []
+        self._releases: dict[int, Release] = {}
+        self._update_at = 0.0
+        self._is_live = any(source.is_live for source in sources)
+        if resolves_at is not None and self._is_live and not keeps_all:
+            self._primaries = list(self._find_primaries(resolves_at))
+
+    def _find_primaries(self, end_ts: int) -> Iterator[tuple[int, KeyRange, KeyRange]]:
+        """Yield each blocking transaction's store index, locked keys and primary key's versions.
+
+        The locks in remote stores are resolved before the run.
+        """
+        for view, (source, left) in enumerate(zip(self._sources, self._left, strict=True)):
+            if source.place or not left:
+                continue
+            found: dict[bytes, KeyRange] = {}
+            locks = source.records("lock", left.ranges[0].start_key, left.ranges[-1].end_key)
+            with contextlib.suppress(CorruptionError, LowSpaceError):  # The scan reports these.
+                for key, value in islice(locks, _MOST_LOCKS):
+                    if (lock := parse_lock(value)).blocks(decode_data_key(key), end_ts):
+                        first = found[lock.primary].start_key if lock.primary in found else key
+                        found[lock.primary] = KeyRange(first, key + b"\0")
+            for primary, locked in found.items():
+                prefix = versioned_key(primary, MAX_TS)[:-TS_SIZE]
+                yield view, locked, KeyRange(prefix, prefix + b"\xff" * (TS_SIZE + 1))
+
+    def end(self, brange: BackupRange) -> None:
+        """Note that a range has finished or failed, and is not read from these snapshots again."""
+        self._ended.append(brange)
+
+    def release_of(self, view: int) -> Release | None:
+        """Return why a store's ranges could not be read any more at the last update, if so.
+
+        If the run's own files fill one store's volume, that ends the ranges of every store.
+        """
+        final = (each for each in self._releases.values() if not each.is_renewable)
+        return next(final, self._releases.get(view))
+
+    def poll(self) -> None:
+        """Call `update` if it is due."""
+        if time.monotonic() >= self._update_at:
+            self.update()
+
+    def update(self) -> None:
+        """Send each snapshot the keys that are still needed."""
+        started_at, (ended, self._ended) = time.monotonic(), (self._ended, [])
+        for view in {brange.view for brange in ended}:
+            self._left[view] -= _keys(brange for brange in ended if brange.view == view)
+        self._primaries = [each for each in self._primaries if self._left[each[0]].meets(each[1])]
+        primaries = KeySet.of(primary for _, _, primary in self._primaries)
+        for view, source in enumerate(self._sources):
+            keys = self._left[view] | primaries if primaries else self._left[view]
+            spans = [(each.start_key, each.end_key) for each in keys.ranges]
+            # The primary lock of a transaction can be in any store.
+            needs = Needs(self._families, spans, ("lock",), self._outputs, self._keeps_all)
+            if view not in self._releases and (release := source.keep_only(needs)) is not None:
+                self._releases[view] = release
+        now = time.monotonic()
+        pause = (now - started_at) * _REST_RATIO if self._is_live else _LONGEST_PAUSE
+        self._update_at = now + min(max(_SHORTEST_PAUSE, pause), _LONGEST_PAUSE)
+
+
+class NeededFiles(UnfinishedRanges):
+    """Tracks the unfinished ranges of a backup or an export with the workers' settings `task`."""
+
+    def __init__(
+        self,
+        sources: Sequence[OpenStore],
+        task: BackupTask,
+        ranges: Collection[BackupRange],
+        *,
+        keeps_all: bool = False,
+    ) -> None:
+        storage = task.storage
+        super().__init__(
+            sources,
+            ranges,
+            (task.family,) if task.is_raw else TRANSACTION_DATA,
+            resolves_at=task.end_ts if task.decides_locks and not task.is_raw else None,
+            outputs=(Path(storage.path) / task.name,) if storage.scheme == "local" else (),
+            keeps_all=keeps_all,
+        )
+
+
+def _keys(ranges: Iterable[BackupRange]) -> KeySet:
+    return KeySet.of(KeyRange(brange.data_start_key, brange.data_end_key) for brange in ranges)

@@ -1,0 +1,196 @@
+"""Ask a running cluster to resolve the locks that block ranges, and read those ranges again.
+
+The cluster's answer is not assumed to be applied on this store. A range succeeds only when a new
+store snapshot no longer has the locks; it then also has their outcome, which TiKV writes
+atomically. A live transaction is pushed past the end timestamp, and its locks are then bypassed. If
+it cannot be pushed, its ranges remain failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from bkctl.errors import BkctlError, ClusterError
+from bkctl.mvcc.format.lock import LOCK_REMEDY
+from bkctl.process.events import Routine
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import Again, IsDue, Timeout, wait_for_locks
+from bkctl.source.dispatch.range_failure import RangeFailure
+
+if TYPE_CHECKING:
+    from bkctl.security import Tls
+    from bkctl.tikv.locks import LockResolver
+    from bkctl.tikv.pd import PdClient
+    from bkctl.tikv.settled_tso import SettledTso
+
+_APPLY_SECONDS = 60.0
+_LONGEST_PAUSE = 5.0
+_POLL_SECONDS = 0.2
+_PD_SECONDS = 10.0
+_NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
+
+Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
+"""A function that asks the cluster to resolve each range's locks; None marks an unblocked range."""
+
+
+class OnlineCluster(Struct, frozen=True):
+    """The PD addresses of a running cluster (comma-separated HOST:PORT or URLs) and its TLS
+    settings, with what a run has learned from that cluster.
+
+    - `settled`: a TSO at which the store snapshots of this run are complete, if one was taken.
+    - `bypassed`: by end timestamp, the start_ts of the transactions that can only commit later.
+    """
+
+    pd: str
+    tls: Tls | None = None
+    settled: SettledTso | None = None
+    bypassed: dict[int, set[int]] = field(default_factory=dict)
+
+    def bypassed_at(self, end_ts: int) -> set[int]:
+        """Return the modifiable set of transactions whose locks a read at `end_ts` ignores."""
+        return self.bypassed.setdefault(end_ts, set())
+
+    def is_stopped(self) -> bool:
+        """Return whether PD confirms that no TiKV store is running."""
+        from bkctl.tikv.store_states import fetch_store_states
+
+        return fetch_store_states(self.pd, self.tls).are_all_stopped
+
+
+def resolve_locks(
+    result: RunResult,
+    ask: Ask,
+    again: Again,
+    is_cancelled: Callable[[], bool],
+    timeout: Timeout | None = None,
+    is_due: IsDue = lambda locked, is_last: True,
+) -> RunResult:
+    """Ask the running cluster to resolve blocking transaction locks, and retry the locked key
+    ranges.
+
+    Return `result` merged with the results of the retries. A follower replica may see the resolved
+    locks only later, so retries continue until `timeout` expires (one minute by default).
+    `is_due` can put off a retry.
+    """
+    timeout = timeout or Timeout(_APPLY_SECONDS)
+    end = partial(end_locks, ask=ask)
+    return wait_for_locks(result, timeout, again, is_cancelled, end, (0.0, _LONGEST_PAUSE), is_due)
+
+
+def end_locks(
+    locked: Sequence[RangeFailure], ask: Ask
+) -> tuple[list[RangeFailure], list[RangeFailure]]:
+    """Ask the cluster to resolve the transaction locks on which key ranges failed.
+
+    Return two lists: the failures whose ranges are still locked, and those that can now be retried.
+    """
+    answers = ask(locked)
+    free = [
+        _mark_not_yet_applied(each)
+        for each, answer in zip(locked, answers, strict=True)
+        if answer is None
+    ]
+    return [answer for answer in answers if answer is not None], free
+
+
+def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
+    message = failure.message.removesuffix(_NOT_APPLIED).removesuffix(LOCK_REMEDY)
+    return replace(failure, message=message + _NOT_APPLIED, is_held=False)
+
+
+class AskCluster(Struct, frozen=True):
+    """A callable that asks the running cluster to resolve transaction locks up to `end_ts`.
+
+    `notify` receives a message with the number of resolved transactions. If the cluster cannot be
+    reached, the key ranges remain failed and the reason is added to their messages.
+    """
+
+    cluster: OnlineCluster
+    cluster_id: int
+    api_version: int
+    end_ts: int
+    notify: Callable[[str], None]
+    is_cancelled: Callable[[], bool]
+
+    def __call__(self, locked: Sequence[RangeFailure]) -> list[RangeFailure | None]:
+        try:
+            with self._resolver() as resolver:
+                answers = [self._ask(resolver, failure) for failure in locked]
+                if resolver.ended:
+                    what = "transaction" if resolver.ended == 1 else "transactions"
+                    self.notify(
+                        Routine(
+                            f"the cluster resolved the locks of {resolver.ended} {what} "
+                            "abandoned by clients"
+                        )
+                    )
+                return answers
+        except BkctlError as e:
+            return [_with_cluster_error(failure, e) for failure in locked]
+
+    def _ask(self, resolver: LockResolver, failure: RangeFailure) -> RangeFailure | None:
+        brange = failure.backup_range
+        try:
+            stays = resolver.resolve(brange.raw_start_key, brange.raw_end_key, self.end_ts)
+        except ClusterError as e:
+            return _with_cluster_error(failure, e)
+        if stays is None:
+            return None
+        message = (
+            f"key is locked: key {stays.key.hex().upper()}, primary "
+            f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; use "
+            "--wait-locks to wait for the transaction, or back up with an --end-ts earlier than "
+            "its start_ts"
+        )
+        return replace(failure, message=message, is_held=True)
+
+    @contextlib.contextmanager
+    def _resolver(self) -> Iterator[LockResolver]:
+        from bkctl.tikv.locks import LockResolver
+        from bkctl.tikv.pd import PdClient
+        from bkctl.tikv.tikv import StoreClient
+
+        with (
+            PdClient(self.cluster.pd, self.cluster.tls, seconds=_PD_SECONDS) as pd,
+            _abort_on_cancel(self.is_cancelled, pd),
+        ):
+            if pd.cluster_id != self.cluster_id:
+                raise ClusterError(
+                    f"--pd {self.cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
+                    f"belongs to cluster {self.cluster_id}; specify the PD of the store's cluster"
+                )
+            stores = StoreClient(pd, self.api_version)
+            yield LockResolver(stores, self.cluster.bypassed_at(self.end_ts))
+
+
+def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
+    message = failure.message.removesuffix(LOCK_REMEDY)
+    message += f"; the cluster did not resolve the lock: {error}"
+    return replace(failure, message=message, is_held=False)
+
+
+@contextlib.contextmanager
+def _abort_on_cancel(is_cancelled: Callable[[], bool], pd: PdClient) -> Iterator[None]:
+    """Return a context manager that aborts requests to the cluster if the backup is cancelled."""
+    over = threading.Event()
+
+    def watch() -> None:
+        while not over.wait(_POLL_SECONDS):
+            if is_cancelled():
+                with pd.ending():
+                    over.wait()
+
+    thread = threading.Thread(target=watch, name="cancel-watch", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()

@@ -1,0 +1,374 @@
+"""Assign each key to the best replica among stores that were opened in salvage mode.
+
+    1. a replica that is as current as the selected one, and undamaged at that key
+    2. any other replica that can be read there, the newest first        the key is uncertain
+    3. a store without a Raft log or Region records                      the key is uncertain
+    4. what a store has left where it has lost records                   the key is uncertain
+    5. none                                                              the key is lost
+
+A Region that has no Raft quorum because of the damage has no replica of the first kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.cluster.salvaged_stores import refuse_denied
+from bkctl.errors import CorruptionError
+from bkctl.regions.plan import make_plan, to_raw_key
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.source.model.key_coverage import disjoint_lost_keys
+from bkctl.source.model.key_lookup import KeyReasons, overlapping
+from bkctl.source.plan.store_losses import (
+    find_losses,
+    find_uncertain,
+    incomplete_keys,
+    touched_keys,
+)
+from bkctl.store.datadir.store_ident import StoreIdent
+
+if TYPE_CHECKING:
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.cluster.replica_choice import Choice
+    from bkctl.cluster.salvaged_stores import SalvagedStores
+    from bkctl.source.model.scope import Scope
+
+
+class StoreFindings(Struct, frozen=True):
+    """The damage in one store, with raw user keys.
+
+    `error` says why the store cannot be opened; `ident` is then None. `repairs` describe damage
+    that was worked around without any loss. `faults` name all corrupt files and Raft logs, even
+    those that hold nothing that is needed.
+    """
+
+    path: Path
+    ident: StoreIdent | None = None
+    error: str = ""
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    repairs: tuple[str, ...] = ()
+    faults: tuple[str, ...] = ()
+
+
+class Assignment(Struct, frozen=True):
+    """The store from which each key is read, and the keys that no store has intact.
+
+    - `stores`: the findings for the open stores, in their order, and then for the others.
+    - `lost`, `uncertain`: the keys that no replica can supply intact, in key order.
+    - `with_quorum`, `without_quorum`: the IDs of the Regions with and without a Raft quorum.
+    - `minority`: the Regions that would have no quorum even if the stores were undamaged.
+    - `gaps`: the keys that no Region covers, although damage does not explain that.
+    - `moved`: by store index, the keys that are read there instead of from the selected replica.
+    - `current`: by store index, the keys for which the store is current and undamaged.
+    - `settled`: the Regions that damage has left without a usable Raft log or a quorum. All of
+      their keys are in `lost` or `uncertain`.
+    - `adopted`: the keys that no Region covers because of the damage.
+    """
+
+    stores: tuple[StoreFindings, ...]
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    with_quorum: tuple[int, ...] = ()
+    without_quorum: tuple[int, ...] = ()
+    minority: tuple[int, ...] = ()
+    gaps: KeySet = NO_KEYS
+    moved: tuple[KeySet, ...] = ()
+    current: tuple[KeySet, ...] = ()
+    settled: frozenset[int] = frozenset()
+    adopted: KeySet = NO_KEYS
+
+    @property
+    def doubtful(self) -> KeySet:
+        """The keys that are lost or uncertain."""
+        return _keys_of((*self.lost, *self.uncertain))
+
+
+def assign(stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]) -> Assignment:
+    """Find the damage in each store, and decide from which store each key is read.
+
+    Raise AccessError if keys would be lost or uncertain without a store that the user may not read.
+    """
+    found = _Assigner(stores, scope, is_cancelled).assign()
+    if found.doubtful & scope.asked:
+        refuse_denied(stores.left_out)
+    return found
+
+
+def _keys_of(ranges: Iterable[UncoveredKeys]) -> KeySet:
+    return KeySet.of(each.keys for each in ranges)
+
+
+class _Replica(Struct, frozen=True):
+    """A replica with data, its raw user keys, and the index of its store."""
+
+    number: int
+    status: ReplicaStatus
+    keys: KeySet
+
+
+class _Assigner:
+    """Builds an Assignment, one Region at a time."""
+
+    def __init__(
+        self, stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]
+    ) -> None:
+        self._stores, self._scope = stores, scope
+        self._findings = [
+            StoreFindings(
+                source.options.path,
+                source.ident,
+                lost=disjoint_lost_keys(find_losses(scope, source, is_cancelled), ALL_KEYS),
+                uncertain=disjoint_lost_keys(find_uncertain(scope, source), ALL_KEYS),
+                repairs=tuple(source.damage.repairs),
+                faults=(
+                    *dict.fromkeys(each.why for each in source.lost),
+                    *(each.trouble for each in source.replica_statuses if each.trouble),
+                ),
+            )
+            for source in stores.own
+        ]
+        self._lost_in = [_keys_of(each.lost) for each in self._findings]
+        self._unsure_in = [_keys_of(each.uncertain) for each in self._findings]
+        self._why_lost = [KeyReasons(each.lost) for each in self._findings]
+        self._why_unsure = [KeyReasons(each.uncertain) for each in self._findings]
+        self._touched_in = [touched_keys(scope, source) for source in stores.own]
+        self._incomplete_in = [incomplete_keys(scope, source) for source in stores.own]
+        self._statuses = [
+            {status.region_id: status for status in source.replica_statuses}
+            for source in stores.own[: stores.elected]
+        ]
+        self._pieces: Sequence[KeyRange] = ALL_KEYS.ranges
+        self._replicas_at: list[list[_Replica]] | None = None
+        self._moved: list[list[KeyRange]] = [[] for _ in stores.own]
+        self._current: list[list[KeyRange]] = [[] for _ in stores.own]
+        self._lost: list[UncoveredKeys] = []
+        self._uncertain: list[UncoveredKeys] = []
+        self._absent = [each.error for each in stores.left_out]
+        self._absent += (each.damage.uncertain[-1].why for each in stores.own[stores.elected :])
+
+    def assign(self) -> Assignment:
+        stores = self._stores
+        quorate: list[int] = []
+        lacking: list[int] = []
+        minority, settled = [], set()
+        gaps = adopted = NO_KEYS
+        if stores.regions is None or stores.choices is None:
+            self._assign(ALL_KEYS, 0, 0, [0], "")
+        else:
+            region_map = stores.regions.region_map
+            ranges = make_plan(None, b"", b"", region_map, self._scope.has_plain_keys).ranges
+            covered = [KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges]
+            gaps = ALL_KEYS - KeySet.of(covered)
+            self._pieces = sorted((*covered, *gaps.ranges), key=lambda each: each.start_key)
+            for brange, keys in zip(ranges, covered, strict=True):
+                choice = stores.choices[brange.region.id]
+                doubt = self._doubt(choice)
+                if doubt:
+                    settled.add(choice.region_id)
+                elif not choice.has_majority:
+                    minority.append(choice.region_id)
+                (lacking if doubt or choice.lacking else quorate).append(choice.region_id)
+                current = [] if doubt else self._current_replicas(choice)
+                selected = stores.regions.numbers.get(choice.region_id, 0)
+                self._assign(KeySet((keys,)), choice.region_id, selected, current, doubt)
+            adopted = self._adopt(gaps)
+        return Assignment(
+            (*self._findings, *(StoreFindings(e.path, error=e.error) for e in stores.left_out)),
+            disjoint_lost_keys(self._lost, ALL_KEYS),
+            _joined(disjoint_lost_keys(self._uncertain, ALL_KEYS)),
+            tuple(quorate),
+            tuple(lacking),
+            tuple(minority),
+            gaps - adopted,
+            tuple(map(KeySet.of, self._moved)),
+            tuple(map(KeySet.of, self._current)),
+            frozenset(settled),
+            adopted,
+        )
+
+    def _adopt(self, gaps: KeySet) -> KeySet:
+        """Assign the keys without a Region that a damaged store may have had, and return them."""
+        causes = [*self._absent, *(e.reason for f in self._findings for e in f.uncertain)]
+        adopted = (
+            gaps
+            if self._absent
+            else gaps & KeySet.of(keys for each in self._unsure_in for keys in each.ranges)
+        )
+        if adopted:
+            self._assign(adopted, 0, 0, [], f"no Region record covers these keys: {causes[0]}")
+        return adopted
+
+    def _doubt(self, choice: Choice) -> str:
+        """Return how damage keeps a Region from having a provably current replica, or ""."""
+        if choice.is_troubled:
+            return choice.unfit
+        causes, present, damaged = list(self._absent), set(), set()
+        for source, statuses in zip(self._stores.own, self._statuses, strict=False):
+            status = statuses.get(choice.region_id)
+            store_id = source.ident.store_id
+            if status is not None and status.trouble:
+                causes.append(status.trouble)
+                damaged.add(store_id)
+            elif source.damage.uncertain and (status is None or not status.last_term):
+                # The replica may have been lost, instead of not having been created yet.
+                causes.append(source.damage.uncertain[0].why)
+                damaged.add(store_id)
+            else:
+                present.add(store_id)
+        groups = [set(each) for each in (choice.config.voters, choice.config.outgoing) if each]
+
+        def is_quorum(stores: set[int], more: int = 0) -> bool:
+            return all((len(voters & stores) + more) * 2 > len(voters) for voters in groups)
+
+        if not causes or (choice.has_majority and is_quorum(present)):
+            return ""
+        if not choice.has_majority and not is_quorum(present | damaged, len(self._absent)):
+            return ""
+        return (
+            "the Region has no Raft quorum among the undamaged replicas, so acknowledged writes "
+            f"may be missing: {causes[0]}"
+        )
+
+    def _current_replicas(self, choice: Choice) -> list[int]:
+        """Return the stores that have applied as much as the selected replica, that one first."""
+        if choice.best is None:
+            return []
+        best, selected = choice.best.replica_status, choice.best.number
+        return [selected] + [
+            number
+            for number, statuses in enumerate(self._statuses)
+            if number != selected
+            and (status := statuses.get(choice.region_id)) is not None
+            and status.has_data
+            and not status.trouble
+            and status.applied_to >= best.applied_to
+            and status.version == best.version
+        ]
+
+    def _assign(
+        self, keys: KeySet, region_id: int, selected: int, current: Sequence[int], doubt: str
+    ) -> None:
+        """Assign the keys of one Region, given the stores with a `current` replica of it."""
+        left = keys
+
+        def take(number: int, available: KeySet) -> KeySet:
+            nonlocal left
+            taken = left & available
+            left -= taken
+            if number != selected:
+                self._moved[number] += taken.ranges
+            return taken
+
+        intact = {n: _minus(keys, self._lost_in[n], self._unsure_in[n]) for n in current}
+        # Prefer a replica that has lost no value here, since resolving a lock may need any value.
+        for number in current:
+            self._current[number] += intact[number].ranges
+            take(number, _minus(intact[number], self._touched_in[number]))
+        for number in current:
+            take(number, intact[number])
+        if not left:
+            return
+        damage = [
+            each
+            for n in current
+            for reasons in (self._why_lost[n], self._why_unsure[n])
+            for each in reasons.of(left.ranges)
+        ]
+        fallback = [UncoveredKeys(KeyRange(b"", b""), 0, doubt or "no replica can be read")]
+        replicas = [*((n, keys) for n in current), *self._other_replicas(keys, region_id)]
+        whole = [(n, _minus(held, self._incomplete_in[n])) for n, held in replicas]
+        for number, held in (*whole, *replicas):
+            if not left:
+                return
+            if taken := take(number, _minus(held, self._lost_in[number])):
+                own = self._why_unsure[number].of(taken.ranges)
+                path = self._stores.own[number].path
+                older = [
+                    UncoveredKeys(e.keys, 0, f"{e.reason}; read from {path}, which may be behind")
+                    for e in damage
+                ]
+                self._uncertain += _explained(taken, region_id, [*own, *older, *fallback])
+        lost = [each for reasons in self._why_lost for each in reasons.of(left.ranges)]
+        # Lost keys with a Region ID are cut out of the plan; the others are skipped while reading.
+        self._lost += _explained(left, region_id if doubt else 0, [*lost, *fallback])
+
+    def _other_replicas(self, keys: KeySet, region_id: int) -> Iterator[tuple[int, KeySet]]:
+        """Yield each store that has data of any age for some of `keys`, the newest first."""
+        found: list[tuple[tuple[int, int, int], int, KeySet]] = []
+        for replica in self._replicas_near(keys):
+            number, status, held = replica.number, replica.status, keys & replica.keys
+            if status.trouble:  # Only its keys that are marked as uncertain can be read.
+                held = _common(held, self._unsure_in[number])
+            if held:
+                found.append(((status.version, status.applied_to, -number), number, held))
+        for _, number, held in sorted(found, key=lambda each: each[0], reverse=True):
+            yield number, held
+        for number in range(self._stores.elected, len(self._stores.own)):
+            yield number, keys
+        for number, statuses in enumerate(self._statuses):
+            if region_id not in statuses:  # Its record of the Region may be what was lost.
+                yield number, _common(keys, self._unsure_in[number])
+
+    def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:
+        """Return the replicas with data that overlap the same Regions or gaps as `keys`."""
+        if self._replicas_at is None:
+            self._replicas_at = [[] for _ in self._pieces]
+            for number, statuses in enumerate(self._statuses):
+                for status in statuses.values():
+                    replica = _Replica(number, status, self._span(status))
+                    for place in self._places(replica.keys if status.has_data else NO_KEYS):
+                        self._replicas_at[place].append(replica)
+        near = (each for place in self._places(keys) for each in self._replicas_at[place])
+        return {(each.number, each.status.region_id): each for each in near}.values()
+
+    def _places(self, keys: KeySet) -> Iterator[int]:
+        return (place for each in keys.ranges for place in overlapping(self._pieces, each))
+
+    def _span(self, status: ReplicaStatus) -> KeySet:
+        is_plain = self._scope.has_plain_keys
+        try:
+            bounds = [to_raw_key(key, is_plain) for key in (status.start_key, status.end_key)]
+        except CorruptionError:
+            return NO_KEYS  # The replica holds data of the other mode, RawKV or transactional.
+        return KeySet.of([KeyRange(*bounds)])
+
+
+def _common(keys: KeySet, other: KeySet) -> KeySet:
+    """Return the intersection, at a cost that does not depend on the size of `other`."""
+    return KeySet.of(part for each in keys.ranges for part in other.within(each).ranges)
+
+
+def _minus(keys: KeySet, *others: KeySet) -> KeySet:
+    for other in others:
+        if other:
+            keys -= _common(keys, other)
+    return keys
+
+
+def _joined(ranges: Iterable[UncoveredKeys]) -> tuple[UncoveredKeys, ...]:
+    """Join the adjacent ranges of a Region that have the same reason."""
+    found: list[UncoveredKeys] = []
+    for each in ranges:
+        start_key = each.keys.start_key
+        if (
+            found
+            and (last := found[-1]).keys.end_key == start_key
+            and (last.region_id, last.reason) == (each.region_id, each.reason)
+        ):
+            start_key = found.pop().keys.start_key
+        found.append(replace(each, keys=KeyRange(start_key, each.keys.end_key)))
+    return tuple(found)
+
+
+def _explained(
+    keys: KeySet, region_id: int, reasons: Sequence[UncoveredKeys]
+) -> Iterator[UncoveredKeys]:
+    """Yield the pieces of `keys`, each with the first of `reasons` that applies to it."""
+    for each in disjoint_lost_keys(reasons, keys):
+        yield UncoveredKeys(each.keys, region_id, each.reason)

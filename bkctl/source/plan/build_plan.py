@@ -1,0 +1,349 @@
+"""Plan the key ranges of a backup, and the store snapshots and SST files to read them from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, structs
+
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.regions.check import Mismatch, find_mismatches
+from bkctl.regions.plan import BackupRange, Plan, make_plan
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet, UncoveredKeys
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
+from bkctl.source.model.context import Job, ReadPlan, StoreReads
+from bkctl.source.model.key_coverage import (
+    compute_coverage,
+    disjoint_lost_keys,
+    limited_to,
+    since_base,
+    without,
+)
+from bkctl.source.model.range_progress import group_by_store
+from bkctl.source.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
+from bkctl.source.plan.assignment import Assignment
+from bkctl.source.plan.base_stores import prefer_base_stores
+from bkctl.source.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
+from bkctl.source.worker.messages import StoreSnapshotRef
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.tablecodec import META, META_END
+
+if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.cluster.regions import ClusterRegions
+    from bkctl.cluster.stores import Stores
+    from bkctl.regions.region_map import Origin, RegionMap, Skipped
+    from bkctl.store.format.manifest import LiveFile
+
+
+class Regions(Struct, frozen=True):
+    """The Regions from which a backup is planned.
+
+    They come either from a Region map, or from selecting a replica of each Region among several
+    stores. For stores in salvage mode, `assignment` says where each key is read. Unless
+    `skips_damaged` is set, the keys that it lists as lost or uncertain are refused.
+    """
+
+    region_map: RegionMap
+    skipped: tuple[Skipped, ...]
+    chosen: ClusterRegions | None = None
+    assignment: Assignment | None = None
+    skips_damaged: bool = False
+
+
+class CheckedPlan(Struct, frozen=True):
+    """A backup plan that was checked against the stores, with the key ranges that failed the check.
+
+    `notes` tell the user how often the plan was rebuilt, and from which Region metadata.
+    """
+
+    regions: Regions
+    plan: Plan
+    refused: tuple[Mismatch, ...]
+    notes: tuple[str, ...] = ()
+
+
+def plan_regions(
+    regions: Regions, window: tuple[bytes, bytes], store_id: int | None, *, is_raw: bool
+) -> Plan:
+    """Build a backup plan with one key range for each Region to read within `window`.
+
+    `window` is a range of raw user keys. If replicas were selected among several stores, each
+    planned range refers to the store with its Region's selected replica.
+    """
+    chosen = regions.chosen
+    plan = make_plan(None if chosen else store_id, *window, regions.region_map, is_raw)
+    ranges: Iterable[BackupRange] = plan.ranges
+    if chosen is not None:
+        ranges = (
+            structs.replace(brange, view=chosen.numbers.get(brange.region.id, 0))
+            for brange in ranges
+        )
+    plan = structs.replace(plan, ranges=tuple(ranges), skipped=(*regions.skipped, *plan.skipped))
+    if regions.assignment is None:
+        return plan
+    return reassigned(plan, regions.assignment, window, is_raw=is_raw)
+
+
+def plan_reads(
+    job: Job,
+    found: CheckedPlan,
+    find: FindChanges = find_changes_here,
+    lost: Sequence[UncoveredKeys] = (),
+) -> ReadPlan:
+    """Determine which key ranges and SST files the backup must read from each store.
+
+    - `found`: the planned key ranges. Those that were found unsafe to read become failures.
+    - `find`: a function that reports which ranges may have changed since the base backup. An
+      incremental backup skips the others.
+    - `lost`: the keys to skip because corruption has made them unreadable.
+    """
+    scope, stores, base = job.scope, job.stores, job.base
+    regions, plan = found.regions, found.plan
+    refused = tuple(RangeFailure(m.backup_range, m.kind, m.message) for m in found.refused)
+    if regions.assignment is not None:
+        refused = tuple(each for each in refused if _is_needed(each, scope.asked))
+    notes = [*_notes(regions.region_map.origin, stores.first), *found.notes]
+    chosen = regions.chosen
+    if stores.choices is not None and chosen is not None:
+        choices = stores.choices
+        if base.sums and regions.assignment is None:
+            plan, choices = prefer_base_stores(plan, choices, stores.sources, base.sums)
+        replicas = chosen_notes(plan, choices, stores.sources)
+    else:
+        replicas = replica_notes(plan, stores.replica_statuses, job.store_id or None)
+    planned = {brange.region.id for brange in plan.ranges}
+    minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
+    if regions.assignment is not None:
+        minority = [each for each in minority if each not in regions.assignment.settled]
+    if scope.compares:
+        # Back up each range in full, unless its digest shows that it is unchanged.
+        ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
+        plan = structs.replace(plan, ranges=tuple(ranges))
+    elif base.name:
+        plan = since_base(plan, base.covered_keys, base.eligible_keys, scope.has_plain_keys)
+        if full_count := sum(brange.takes_all for brange in plan.ranges):
+            notes.append(
+                f"{full_count} ranges are backed up in full, because base backup {base.name} "
+                "does not cover them"
+            )
+        if compared := sum(brange.is_compared for brange in plan.ranges):
+            subject = "1 range is" if compared == 1 else f"{compared} ranges are"
+            notes.append(
+                f"{subject} compared with {base.name} (the base backup) to find the "
+                f"changes, as {base.comparison_reason}"
+            )
+    asked = scope.asked
+    if scope.keys is not None:
+        plan = limited_to(plan, asked, scope.has_plain_keys)
+    lost_keys = disjoint_lost_keys(lost, asked)
+    if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
+        asked -= unreadable
+        plan = limited_to(plan, asked, scope.has_plain_keys)
+    plan, reads = plan_store_reads(plan, job, find)
+    cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
+    cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
+    has_schemas = find_schemas(job, reads, cover.covered)
+    read = ReadPlan(
+        plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, lost_keys
+    )
+    return _with_damage(read, job, regions)
+
+
+def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
+    """Return False for corruption that affects none of the requested keys."""
+    return failure.kind != CorruptionError.kind or asked.meets(_raw_keys(failure.backup_range))
+
+
+def _raw_keys(brange: BackupRange) -> KeyRange:
+    return KeyRange(brange.raw_start_key, brange.raw_end_key)
+
+
+def _with_damage(read: ReadPlan, job: Job, regions: Regions) -> ReadPlan:
+    """Return the plan with its uncertain keys, and with what was found in damaged stores."""
+    uncertain = list(job.request.uncertain)
+    if (found := regions.assignment) is not None:
+        uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]
+        read = structs.replace(
+            read,
+            repairs=describe_repairs(found),
+            moved=found.moved,
+            current=found.current,
+            doubtful=found.doubtful,
+        )
+    if not uncertain:
+        return read
+    covered = KeySet.of(each.keys for each in read.cover.covered)
+    return structs.replace(
+        read,
+        uncertain=disjoint_lost_keys(uncertain, covered),
+        doubtful=read.doubtful | KeySet.of(each.keys for each in uncertain),
+    )
+
+
+def may_have_schemas(files: Iterable[LiveFile]) -> bool:
+    """Return whether any of the SST files can contain TiDB meta keys, judging
+    by key range alone.
+    """
+    start, end = (b"z" + encode(key) for key in (META, META_END))
+    return any(
+        file.family == "write" and file.largest_key >= start and file.smallest_key < end
+        for file in files
+    )
+
+
+def may_have_schemas_in(stores: Stores) -> bool:
+    """Return whether any SST file of the stores can contain TiDB meta keys."""
+    is_v1 = stores.ident.api_version == API_V1
+    return is_v1 and may_have_schemas(
+        file for source in stores.sources for file in source.live_files()
+    )
+
+
+def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[CoveredKeys]) -> bool:
+    """Return whether the backup will include table schemas for br.
+
+    This requires a full backup of all TiDB meta keys. Raise UsageError if `--schemas` was specified
+    but this is not possible.
+    """
+    from bkctl.backup.finalize.br_schemas import is_for_tables
+
+    request, scope = job.request, job.scope
+    # Table names and definitions would be stored in plaintext next to the encrypted data.
+    if request.schemas is False or (request.schemas is None and request.cipher):
+        return False
+    if request.storage.is_archive:
+        if request.schemas:
+            raise UsageError(
+                "cannot use --schemas with an archive storage-class: bkctl must read the table "
+                "schemas back from the backup's files, and archived files cannot be read "
+                "immediately; remove --schemas or the storage-class"
+            )
+        return False
+    files = (file for read in reads for file in read.files)
+    is_for = is_for_tables(scope.kind, scope.api_version, covered)
+    found = is_for and may_have_schemas(files)
+    if request.schemas and not found:
+        raise UsageError(
+            "cannot use --schemas: it requires a full backup that contains TiDB's meta keys (all "
+            "keys with the prefix 'm'), and this backup does not; remove --schemas"
+        )
+    return found
+
+
+def plan_store_reads(
+    plan: Plan, job: Job, find: FindChanges = find_changes_here
+) -> tuple[Plan, tuple[StoreReads, ...]]:
+    """Decide which SST files a backup must read from each store.
+
+    Return the plan without its unchanged key ranges, and each store's snapshot and files.
+    """
+    scope, stores = job.scope, job.stores
+    families = (scope.family,) if scope.is_raw else ("write", "default")
+    skips_unchanged = scope.kind == "incr" and not job.reads_all and not scope.is_raw
+    parts: list[Plan] = []
+    reads: list[StoreReads] = []
+    for source, own in zip(
+        stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
+    ):
+        part = structs.replace(plan, ranges=tuple(own), skipped=())
+        files = [file for file in source.live_files() if file.family in families]
+        db_dir = source.db_dir
+        if skips_unchanged:
+            part, unread = without_unchanged(part, source, scope.start_ts, scope.end_ts, find)
+            left_out = set(unread)
+            files = [file for file in files if file not in left_out]
+            db_dir = source.without(unread) if unread else db_dir
+        own_id = source.ident.store_id if len(stores.sources) > 1 else job.store_id
+        parts.append(part)
+        blobs = source.blob_files if BLOB_FAMILY in families else ()
+        view = structs.replace(view_of(source, own_id), db_dir=db_dir)
+        reads.append(StoreReads(view, files, blobs))
+    return _joined(plan, parts), tuple(reads)
+
+
+def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
+    """Return the reference that workers use to open a store snapshot with all of its files."""
+    return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
+
+
+def plan_changes(
+    plan: Plan, stores: Stores, start_ts: int, end_ts: int, remote: Executor | None = None
+) -> Plan:
+    """Return the plan without the ranges that cannot have changed in (start_ts, end_ts]."""
+    find = find_changes_here if remote is None else remote.find_changes
+    parts = []
+    for source, own in zip(
+        stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
+    ):
+        part = structs.replace(plan, ranges=tuple(own), skipped=())
+        parts.append(without_unchanged(part, source, start_ts, end_ts, find)[0])
+    return _joined(plan, parts)
+
+
+def _joined(plan: Plan, parts: list[Plan]) -> Plan:
+    ranges = [brange for part in parts for brange in part.ranges]
+    unchanged = [brange for part in parts for brange in part.unchanged]
+    ranges.sort(key=lambda brange: brange.start_key)
+    unchanged.sort(key=lambda brange: brange.start_key)
+    skipped = [each for part in parts for each in part.skipped]
+    return structs.replace(
+        plan,
+        ranges=tuple(ranges),
+        skipped=(*plan.skipped, *skipped),
+        unchanged=tuple(unchanged),
+    )
+
+
+def find_refused(
+    plan: Plan, regions: Regions, stores: Stores, store_id: int | None
+) -> list[Mismatch]:
+    """Return the planned key ranges that are unsafe to read, each once with its reason.
+
+    A range is unsafe if the store's Region metadata contradicts the Region map, if its Raft log
+    cannot be applied, or if its Region has no Raft quorum.
+    """
+    if regions.chosen is not None:
+        refused, assignment = regions.chosen.refused, regions.assignment
+        doubtful: list[Mismatch] = []
+        if assignment is not None:
+            refused = {n: why for n, why in refused.items() if n not in assignment.settled}
+            if not regions.skips_damaged:
+                usable = tuple(each for each in plan.ranges if each.region.id not in refused)
+                doubtful += refuse_doubtful(structs.replace(plan, ranges=usable), assignment)
+        return doubtful + [
+            Mismatch(brange, why.kind, why.message)
+            for brange in plan.ranges
+            if (why := refused.get(brange.region.id)) is not None
+        ]
+    source = stores.first
+    found = find_raft_log_failures(plan, source.replica_statuses)
+    if regions.assignment is not None:
+        reported = regions.assignment.doubtful
+        found = [each for each in found if not reported.has(_raw_keys(each.backup_range))]
+    if regions.region_map.origin == "pd" and source.has_region_records():
+        found += find_mismatches(plan.ranges, source.region_records(), store_id)
+    first = {mismatch.backup_range.start_key: mismatch for mismatch in reversed(found)}
+    return [first[key] for key in sorted(first)]
+
+
+def _notes(origin: Origin, source: OpenStore) -> list[str]:
+    if source.is_log_ignored:
+        return [
+            "the raft log was not read (it is unusable, or --raft-log ignore is set): acknowledged "
+            "writes that were not applied yet are missing"
+        ]
+    if origin != "none" or not source.has_region_records():
+        return []
+    return [
+        (
+            "without a region map, it is unknown which regions are up to date on this store: "
+            "writes to regions led by other stores, and writes that this store has not applied "
+            "yet, may be missing"
+        )
+    ]

@@ -1,0 +1,38 @@
+"""Read what is left of a time that GC has passed, if the user accepts an uncertain result.
+
+Old versions often stay on disk until compaction, but nothing shows which of them are gone. A row
+can therefore be missing, or have an older value, and all keys are uncertain.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.errors import GcPassedError
+from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+
+if TYPE_CHECKING:
+    from bkctl.source.model.request import BackupRequest
+
+_ALL_UNCERTAIN = UncoveredKeys(
+    KeyRange(b"", b""),
+    0,
+    "the GC safe point is later than the requested time, so rows may be missing or outdated",
+)
+
+
+def accept_gc_passed(request: BackupRequest, error: GcPassedError) -> BackupRequest:
+    """Return `request` with all keys uncertain; without --skip-damaged, raise `error` instead."""
+    if not request.source.salvages:
+        raise GcPassedError(
+            f"{error}. To get the versions that are still on disk, as a partial result, use "
+            "--skip-damaged with --db"
+        ) from None
+    return replace(request, uncertain=(*request.uncertain, _ALL_UNCERTAIN), gc_hold=None)
+
+
+def has_accepted_gc(request: BackupRequest) -> bool:
+    """Return whether `request` already treats all keys as uncertain because of GC."""
+    return _ALL_UNCERTAIN in request.uncertain

@@ -1,0 +1,40 @@
+"""Keep a retry under `--allow-minority` from reading Regions that have lost their quorum meanwhile.
+
+The report lists the Regions without a quorum as of the first plan, so it would not name these.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from bkctl.regions.check import NOT_LEADER
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.context import ReadPlan
+
+_LOST = (
+    "the Region lost its quorum during the backup; run the backup again, so that its report lists "
+    "the Region as read from a minority"
+)
+
+
+def minority_keys(read: ReadPlan) -> KeySet:
+    """Return the data keys that a plan reads without a quorum."""
+    minority = set(read.minority)
+    return KeySet.of(_keys(each) for each in read.plan.ranges if each.region.id in minority)
+
+
+def refuse_lost_quorums(read: ReadPlan, reported: KeySet) -> ReadPlan:
+    """Return a retry's plan, with the ranges refused that lack a quorum outside `reported`."""
+    minority = set(read.minority)
+    lost = [
+        RangeFailure(each, NOT_LEADER, _LOST)
+        for each in read.ranges
+        if each.region.id in minority and not reported.has(_keys(each))
+    ]
+    return replace(read, refused=(*read.refused, *lost)) if lost else read
+
+
+def _keys(brange: BackupRange) -> KeyRange:
+    return KeyRange(brange.data_start_key, brange.data_end_key)

@@ -1,0 +1,150 @@
+"""Open the stores of a backup request, and check that they support the requested backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.errors import AccessError, CorruptionError, SourceError
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import BackupRequest
+
+
+class RenewableStores:
+    """A context manager that holds open `stores` and can replace their
+    snapshots with newer ones.
+    """
+
+    def __init__(self, open_stores: Callable[[], Stores]) -> None:
+        """Open the TiKV stores by calling `open_stores`, which is called again
+        for new snapshots.
+        """
+        self._open_stores = open_stores
+        self.stores = open_stores()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.stores.close()
+
+    def renew(self) -> bool:
+        """Take new snapshots of the stores; return False, and do nothing, if none of them is
+        running.
+
+        Raise SourceError if a directory now holds a different store, and any error of opening a
+        store.
+        """
+        if not any(source.is_live for source in self.stores.sources):
+            return False
+        idents = [source.ident for source in self.stores.sources]
+        self.stores.close()
+        self.stores = self._open_stores()
+        if [source.ident for source in self.stores.sources] != idents:
+            raise SourceError(
+                f"{self.stores.path}: the directory now holds a different store than when the "
+                "backup started; run the backup again"
+            )
+        return True
+
+
+def open_request(
+    request: BackupRequest,
+    executor: Executor,
+    is_cancelled: Callable[[], bool] = lambda: False,
+    notify: Callable[[str], None] = lambda message: None,
+) -> Stores:
+    """Snapshot and return the request's stores; `notify` receives warnings about assumed settings.
+
+    Raise SourceError if a store cannot be backed up, ClusterError if the service GC safe point was
+    lost, and any error of the executor.
+    """
+    stores = _open_or_repair(request, executor, is_cancelled)
+    try:
+        _check(stores, request, notify)
+        if request.gc_hold is not None:
+            request.gc_hold.confirm()
+    except BaseException:
+        stores.close()
+        raise
+    return stores
+
+
+def can_repair(request: BackupRequest, executor: Executor) -> bool:
+    """Return whether opening the stores again in salvage mode may get around corruption."""
+    # Imported late, because it loads NumPy.
+    from bkctl.source.dispatch.local_executor import LocalExecutor
+
+    is_salvaging = request.repairs or request.source.salvages
+    return bool(request.others) and isinstance(executor, LocalExecutor) and not is_salvaging
+
+
+def _open_or_repair(
+    request: BackupRequest, executor: Executor, is_cancelled: Callable[[], bool]
+) -> Stores:
+    """Open the stores; if one of several cannot be read, open them again in salvage mode."""
+    from bkctl.cluster.salvaged_stores import NoStoreError
+
+    options = (request.source, *request.others)
+
+    def opened(*, repairs: bool) -> Stores:
+        return executor.open_stores(
+            [replace(each, salvages=True) for each in options] if repairs else options,
+            is_cancelled,
+            chooses=request.chooses,
+            allow_minority=request.allow_minority,
+        )
+
+    if not can_repair(request, executor):
+        return opened(repairs=request.repairs)
+    try:
+        with ExitStack() as stack:
+            stores = stack.enter_context(opened(repairs=False))
+            if not _is_blocked_by_raft_logs(stores):
+                stack.pop_all()
+                return stores
+    except (CorruptionError, SourceError, AccessError) as e:
+        if not all(_has_store_files(each.path) for each in options):
+            raise
+        try:
+            return opened(repairs=True)
+        except NoStoreError:
+            raise e from None
+    return opened(repairs=True)
+
+
+def _is_blocked_by_raft_logs(stores: Stores) -> bool:
+    """Return whether Regions are refused while some Raft log cannot be applied."""
+    statuses = (status for source in stores.sources for status in source.replica_statuses)
+    return any(each.trouble for each in statuses) and bool(
+        stores.regions and stores.regions.refused
+    )
+
+
+def _has_store_files(path: Path) -> bool:
+    """Return whether a path is a store, however damaged, and not a mistake in the command."""
+    return any(
+        any(folder.glob(pattern))
+        for folder in (path / "db", path)
+        for pattern in ("*.sst", "MANIFEST-*", "OPTIONS-*")
+    )
+
+
+def _check(stores: Stores, request: BackupRequest, notify: Callable[[str], None]) -> None:
+    scope = request.scope
+    stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
+    for source in stores.sources:
+        if scope.is_raw and not source.is_ttl_known:
+            notify(
+                f"{source.path}: last_tikv.toml is missing, so it is unknown whether RawKV values "
+                "end in a TTL; assuming API V1 without TTL (use --api-version to override)"
+            )

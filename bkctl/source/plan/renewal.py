@@ -1,0 +1,159 @@
+"""Continue from new store snapshots after one has released its files to free TiKV's disk space.
+
+A later snapshot has the same data at the end timestamp, provided that GC has not passed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from bkctl.backup.incremental.base_selection import check_gc_safe_point
+from bkctl.errors import LowSpaceError, UsageError
+from bkctl.process.events import Routine
+from bkctl.source.dispatch.coalesce_ranges import members_of
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import joined
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.range_progress import span_of
+from bkctl.source.plan.gc_passed import has_accepted_gc
+from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.store.snapshot.space_guard import Needs
+
+if TYPE_CHECKING:
+    from bkctl.cluster.stores import Stores
+    from bkctl.regions.plan import BackupRange
+    from bkctl.source.model.context import Job
+
+_T = TypeVar("_T")
+
+_MOST_STALLS = 4
+_PIECES_PER_STALL = 4
+_UNVERSIONED = (
+    "RawKV data without timestamps is saved as it is when each key range is read, so the backup "
+    "is not of one point in time; if it must be, free some space on the volume and back up again"
+)
+STALLED = (
+    f"this happened {_MOST_STALLS} times in a row, and no key range could be finished; free some "
+    "space on the volume, or let bkctl read faster (--read-limit, --rate-limit)"
+)
+
+
+class Renewals:
+    """Counts a run's new snapshots, so that it stops if they bring no progress.
+
+    `fineness` is how many times smaller the ranges must be to finish within one snapshot.
+    """
+
+    def __init__(self, notify: Callable[[str], None], *, has_plain_keys: bool) -> None:
+        self._warns, self._notify = has_plain_keys, notify
+        self._stalls = 0
+        self.fineness = 1
+
+    def begin(self, reason: str, *, has_progressed: bool) -> bool:
+        """Announce a new snapshot and return True, or return False if it would be of no use."""
+        self._stalls = 0 if has_progressed else self._stalls + 1
+        if self._stalls >= _MOST_STALLS:
+            return False
+        if self._stalls:
+            self.fineness *= _PIECES_PER_STALL
+        self._notify(Routine(f"{reason}; taking a new snapshot"))
+        if self._warns:
+            self._warns = False
+            self._notify(f"{reason}; {_UNVERSIONED}")
+        return True
+
+
+def continue_after_release(
+    result: RunResult, again: Callable[[list[BackupRange], int], RunResult], renewals: Renewals
+) -> RunResult:
+    """Retry the ranges whose files were released, and return `result` updated.
+
+    `again` backs up ranges from a new snapshot, divided with the given fineness.
+    """
+    has_progressed = bool(result.done)
+    while not result.cancelled:
+        released = [each for each in result.failures if each.kind == LowSpaceError.kind]
+        if not released:
+            break
+        others = [each for each in result.failures if each.kind != LowSpaceError.kind]
+        reason = released[0].message
+        if not renewals.begin(reason, has_progressed=has_progressed):
+            result.failures = others + _given_up(released, f"{reason}; {STALLED}")
+            break
+        ranges = sorted((each.backup_range for each in released), key=span_of)
+        try:
+            retried = again(ranges, renewals.fineness)
+        except UnprotectedError as e:
+            result.failures = others + _given_up(released, f"{reason}; {e}")
+            break
+        result, has_progressed = joined(result, retried, others), bool(retried.done)
+    return result
+
+
+def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunResult:
+    """Return the result for `ranges` if their snapshots were released before the scan began."""
+    members = (member for brange in ranges for member in members_of(brange))
+    return RunResult(failures=[RangeFailure(each, error.kind, str(error)) for each in members])
+
+
+def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
+    """Return the result of `attempt`, which opens the stores, and repeat it after a release.
+
+    `attempt` gets True in a repetition, and must then call `require_gc_held`. It may raise
+    LowSpaceError only before it has stored anything.
+    """
+    renewals, reason = Renewals(notify, has_plain_keys=False), ""
+    while True:
+        try:
+            return attempt(bool(reason))
+        except LowSpaceError as e:
+            reason = str(e)
+            if not renewals.begin(reason, has_progressed=False):
+                raise LowSpaceError(f"{reason}; {STALLED}") from None
+        except UnprotectedError as e:
+            cause = reason or "a store's volume is low on space"
+            raise LowSpaceError(f"{cause}; {e}") from None
+
+
+def have_released(stores: Stores) -> bool:
+    """Return whether a snapshot that no run has started to read has released its files."""
+    return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
+
+
+def _given_up(failures: list[RangeFailure], message: str) -> list[RangeFailure]:
+    return [replace(each, kind="storage", message=message) for each in failures]
+
+
+class UnprotectedError(UsageError):
+    """New store snapshots may lack versions that the first ones had."""
+
+
+def require_gc_held(job: Job, stores: Stores, *, is_claimed: bool = True) -> None:
+    """Raise UnprotectedError unless the new snapshots `stores` surely have the needed versions.
+
+    A safe point that was given or fetched at the start says nothing about a later snapshot.
+    `is_claimed` means that there is an unfinished backup or export to resume.
+    """
+    request, scope = job.request, job.scope
+    is_held = request.gc_hold is not None and request.gc_hold.is_set
+    if scope.has_plain_keys or is_held or has_accepted_gc(request):
+        return
+    point = None if scope.is_raw else stored_safe_point(stores)
+    if point is None:
+        resumes = is_claimed and not job.is_part
+        again = "continue with --resume" if resumes else "run the command again"
+        raise UnprotectedError(
+            "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "
+            f"to hold it, or {again} before GC passes the end timestamp"
+        )
+    try:
+        # With a base backup, a new snapshot is compared with it and needs no older versions.
+        check_gc_safe_point(point, 0 if job.base.name else scope.start_ts, scope.end_ts)
+    except UsageError:
+        raise UnprotectedError(
+            "bkctl cannot continue from a new snapshot, because GC has removed versions that it "
+            "needs; start again with --pd, which holds back GC"
+        ) from None

@@ -1,0 +1,120 @@
+"""Translate the damage in a store that was opened in salvage mode to ranges of raw user keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from bkctl.mvcc.check.lost_keys import raw_keys_between
+from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.source.model.key_coverage import disjoint_lost_keys
+from bkctl.source.model.key_lookup import KeyReasons
+from bkctl.source.model.range_progress import keys_span
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.snapshot.probe_process import reader_death_error
+
+if TYPE_CHECKING:
+    from bkctl.mvcc.check.lost_keys import Interval
+    from bkctl.mvcc.check.lost_values import LostValues
+    from bkctl.source.model.scope import Scope
+    from bkctl.store.datadir.damage import UncertainKeys
+    from bkctl.store.open_store import Source
+    from bkctl.store.snapshot.damaged_files import LostKeys
+
+
+def find_uncertain(scope: Scope, source: Source) -> tuple[UncoveredKeys, ...]:
+    """Return the key ranges that a store can read, but for which its data may not be current."""
+    return tuple(_as_raw(source.damage.uncertain, scope))
+
+
+def incomplete_keys(scope: Scope, source: Source) -> KeySet:
+    """Return the uncertain keys of which a store is known to have lost records."""
+    found = (each for each in source.damage.uncertain if each.has_lost_records)
+    return KeySet.of(each.keys for each in _as_raw(found, scope))
+
+
+def touched_keys(scope: Scope, source: Source) -> KeySet:
+    """Return the keys of which a store may have lost any record, even an outdated value."""
+    return KeySet.of(each.keys for each in _as_raw(source.lost, scope))
+
+
+def find_losses(
+    scope: Scope, source: Source, is_cancelled: Callable[[], bool]
+) -> tuple[UncoveredKeys, ...]:
+    """Return the raw user key ranges lost to corrupt files; they are unordered and may overlap."""
+    records = [
+        each for each in source.lost if each.family in scope.families and not each.only_values
+    ]
+    found = list(_as_raw(records, scope))
+    if scope.is_raw and scope.family != BLOB_FAMILY:
+        return tuple(found)
+    values = [
+        each
+        for each in source.lost
+        if each.family == BLOB_FAMILY and (each.only_values or not scope.is_raw)
+    ]
+    if values or source.blob_files:
+        found += _find_values(scope, source, values, is_cancelled)
+    return tuple(found)
+
+
+def _as_raw(lost: Iterable[LostKeys | UncertainKeys], scope: Scope) -> Iterator[UncoveredKeys]:
+    for each in lost:
+        keys = raw_keys_between(each.lower, each.upper, has_plain_keys=scope.has_plain_keys)
+        if keys is not None:
+            yield UncoveredKeys(KeyRange(*keys), 0, each.why)
+
+
+def _find_values(
+    scope: Scope,
+    source: Source,
+    lost: Sequence[LostKeys],
+    is_cancelled: Callable[[], bool],
+) -> Iterator[UncoveredKeys]:
+    """Yield the keys whose values are unreadable because of corrupt default CF files or blob files.
+
+    If the store has Titan blob files, all of them are read.
+    """
+    from bkctl.mvcc.check.lost_values import LostValues
+
+    # A write record can sort before its value, because its commit_ts is greater than its start_ts.
+    is_plain = scope.has_plain_keys
+    spans = _joined(keys_span(each.keys, is_plain) for each in _as_raw(lost, scope))
+    if source.blob_files:
+        spans = [keys_span(scope.window, is_plain)]
+    gone = _joined((each.lower, each.upper) for each in lost if not each.only_values)
+    asked = LostValues(
+        source.db_dir,
+        source.path,
+        tuple(spans),
+        tuple(gone),
+        scope.end_ts,
+        scope.is_raw,
+        is_plain,
+    )
+    reasons = KeyReasons(disjoint_lost_keys(tuple(_as_raw(lost, scope)), ALL_KEYS))
+    helper = Helper(_finder, "salvage", is_cancelled)
+    try:
+        for batch in helper.ask(asked):
+            for keys in batch:
+                found = KeyRange(*keys)
+                causes = reasons.of([found])
+                why = causes[0].reason if causes else "the key's value cannot be read"
+                yield UncoveredKeys(found, 0, why)
+    except HelperDiedError as e:
+        raise reader_death_error(source.path, e) from None
+    finally:
+        helper.close()
+
+
+def _finder() -> Callable[[LostValues], Iterator[list[Interval]]]:
+    from bkctl.mvcc.check.lost_values import find_lost_values
+
+    return find_lost_values
+
+
+def _joined(intervals: Iterable[Interval]) -> list[Interval]:
+    """Clip the intervals to the data key space, and merge them into sorted, disjoint intervals."""
+    inside = (KeyRange(max(lower, b"z"), min(upper, b"{")) for lower, upper in intervals)
+    return [(keys.start_key, keys.end_key) for keys in KeySet.of(inside).ranges]

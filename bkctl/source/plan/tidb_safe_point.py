@@ -1,0 +1,206 @@
+"""Read the GC safe point that TiDB records in its table mysql.tidb.
+
+    variable_name         variable_value
+    tikv_gc_safe_point    20260930-10:08:15 +0000     GC may remove versions superseded by then
+
+TiDB writes the value before it runs GC, so everything that GC has removed from a store is older.
+The table's definition can be on other stores than its rows. If no store that is read has it, the
+row is searched for in the first tables that TiDB creates at bootstrap, of which mysql.tidb is one.
+Source: TiDB's store/gcworker, which also defines the older time format that ends in a zone name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.backup.incremental.base_selection import check_gc_safe_point
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.tso import compose
+from bkctl.errors import CorruptionError, SourceError
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_ts, encode_ts, split_versioned
+from bkctl.mvcc.format.write import DELETE, PUT, WriteRecord, parse_write
+from bkctl.source.plan.build_plan import may_have_schemas_in
+from bkctl.source.plan.gc_passed import has_accepted_gc
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.row.decode import text_in_handle, text_in_row
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.tablecodec import TablePart, table_prefix
+
+if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.scope import Scope
+
+_NAME = b"tikv_gc_safe_point"
+_TIME = re.compile(r"(\d{8}-\d\d:\d\d:\d\d)(?:\.(\d{1,3})\d*)? ([+-]\d{4})")
+_TIME_BYTES = re.compile(_TIME.pattern.encode())
+# The statistics tables, which can be large, follow mysql.tidb closely.
+_FIRST_TABLES = table_prefix(1), table_prefix(22)
+
+Pairs = Iterator[tuple[bytes, bytes]]
+_Version = tuple[int, bytes | None]
+"""A commit timestamp and the committed value, which is None for a delete."""
+
+
+def stored_safe_point(stores: Stores) -> int | None:
+    """Return the GC safe point recorded in the stores as a TSO, or None if no store has one.
+
+    The latest value is used, because some stores may have stopped earlier than others.
+    """
+    if not _may_have_safe_point(stores):
+        return None
+    table = None
+    # The backup itself reports corruption; what cannot be read is skipped here.
+    with contextlib.suppress(CorruptionError):
+        table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
+    safe_points: list[int | None] = []
+    for source in stores.sources:
+        with contextlib.suppress(CorruptionError, SourceError):
+            safe_points += _search(source) if table is None else [_read(source, table)]
+    return max((point for point in safe_points if point is not None), default=None)
+
+
+def _may_have_safe_point(stores: Stores) -> bool:
+    """Return whether any SST file of the stores can contain TiDB's meta keys or first tables."""
+    lower, upper = _data_bounds(*_FIRST_TABLES)
+    return may_have_schemas_in(stores) or (
+        stores.ident.api_version == API_V1
+        and any(
+            file.family == "write" and file.largest_key >= lower and file.smallest_key < upper
+            for source in stores.sources
+            for file in source.live_files()
+        )
+    )
+
+
+def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
+    """Return the GC safe point that TiDB saved in the stores' data, to use when no other is known.
+
+    Return None if the stores hold no safe point, or if it is not needed. It is not needed for a
+    RawKV backup, or if the request specifies a safe point or sets one in PD.
+    """
+    if scope.is_raw or request.gc_safe_point or request.gc_hold:
+        return None
+    return stored_safe_point(stores)
+
+
+def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> bool:
+    """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp.
+
+    Return False if nothing shows how far GC had come when the store snapshots were taken.
+    """
+    if has_accepted_gc(request):
+        return True
+    if request.cluster is not None and not (request.gc_hold and request.gc_hold.is_set):
+        # PD was asked when the command started, and nothing has held back GC since then.
+        request = replace(request, gc_safe_point=None, gc_hold=None)
+    if (point := fallback_safe_point(request, scope, stores)) is not None:
+        check_gc_safe_point(point, 0, scope.end_ts)
+        return True
+    return request.gc_safe_point is not None or request.gc_hold is not None
+
+
+def _find_table(schemas: SchemaReader) -> TableInfo | None:
+    for database in schemas.databases:
+        if database.name.lower() == "mysql":
+            for table in schemas.tables(database):
+                if table.name.lower() == "tidb":
+                    return table
+    return None
+
+
+def _read(source: OpenStore, table: TableInfo) -> int | None:
+    name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
+    part = TablePart(table.id)
+    for raw_key, (_, row) in _latest(source, part.prefix, part.end).items():
+        if row and (point := _safe_point_in(raw_key[len(part.prefix) :], row, name, value)):
+            return point
+    return None
+
+
+def _search(source: OpenStore) -> Iterator[int]:
+    """Yield every version of the safe point in a store, without the definition of mysql.tidb.
+
+    The row is short enough to be stored in its write record.
+    """
+    prefix_size = len(TablePart(1).prefix)
+    for data_key, stored in source.records("write", *_data_bounds(*_FIRST_TABLES)):
+        if not _TIME_BYTES.search(stored):
+            continue
+        row, handle = parse_write(stored).short_value, split_versioned(data_key)[0][prefix_size:]
+        with contextlib.suppress(CorruptionError):  # An index entry is not a row.
+            if row and (point := _safe_point_in(handle, row, 1, 2)):
+                yield point
+
+
+def _safe_point_in(handle: bytes, row: bytes, name_column: int, value_column: int) -> int | None:
+    if (text_in_row(row, name_column) or text_in_handle(handle)) != _NAME:
+        return None
+    return parse_time((text_in_row(row, value_column) or b"").decode("utf-8", "replace"))
+
+
+def parse_time(text: str) -> int | None:
+    """Parse a time in the format of mysql.tidb into a TSO; return None for any other text.
+
+    A time without a fraction was truncated, so the last millisecond of that second is used.
+    """
+    match = _TIME.match(text)
+    if match is None:
+        return None
+    try:
+        moment = datetime.strptime(f"{match[1]} {match[3]}", "%Y%m%d-%H:%M:%S %z")
+    except ValueError:
+        return None
+    ms = int((match[2] or "999").ljust(3, "0"))
+    return compose(max(0, int(moment.timestamp()) * 1000 + ms))
+
+
+def _data_bounds(start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    return DATA_PREFIX + encode(start), DATA_PREFIX + encode(end)
+
+
+def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes) -> Pairs:
+    """Yield (raw user key, value) for each key in [start, end), by the newest commit in any store.
+
+    That is the commit of the selected replica, or of another one if no replica was selected.
+    """
+    newest: dict[bytes, _Version] = {}
+    for source in sources:
+        with contextlib.suppress(CorruptionError, SourceError):
+            for raw_key, version in _latest(source, start, end).items():
+                if raw_key not in newest or version[0] > newest[raw_key][0]:
+                    newest[raw_key] = version
+    for raw_key in sorted(newest):
+        if (value := newest[raw_key][1]) is not None:
+            yield raw_key, value
+
+
+def _latest(source: OpenStore, start: bytes, end: bytes) -> dict[bytes, _Version]:
+    """Return the newest commit of each raw user key in [start, end) of a store, ignoring locks."""
+    bounds = _data_bounds(start, end)
+    newest: dict[bytes, tuple[bytes, WriteRecord]] = {}
+    for data_key, stored in source.records("write", *bounds):
+        record = parse_write(stored)
+        if record.write_type in (PUT, DELETE):
+            newest.setdefault(data_key[:-TS_SIZE], (data_key, record))
+    long_values: dict[bytes, bytes] = {}
+    if any(each.write_type == PUT and each.short_value is None for _, each in newest.values()):
+        # Fetch them in one request, because each request is slow.
+        long_values = dict(source.records("default", *bounds))
+    found: dict[bytes, _Version] = {}
+    for encoded_key, (data_key, record) in newest.items():
+        value = record.short_value if record.write_type == PUT else None
+        if value is None and record.write_type == PUT:
+            value = long_values.get(encoded_key + encode_ts(record.start_ts))
+            if value is None:
+                continue  # A replica that is being removed or received can lack the value.
+        found[split_versioned(data_key)[0]] = decode_ts(data_key[-TS_SIZE:]), value
+    return found

@@ -1,0 +1,187 @@
+"""Run backup jobs on the hosts of a TiUP cluster, and continue without stores that are down."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from uuid import uuid4
+
+from msgspec import Struct
+
+from bkctl.cluster.open_store import OpenStore
+from bkctl.errors import BkctlError, WorkerDiedError, missing_library
+from bkctl.source.dask.cluster_file import ClusterStore, Place
+from bkctl.source.dask.executor import DaskExecutor
+from bkctl.source.dask.open_stores import Readers, StoreFailedError
+from bkctl.source.dask.remote import RemoteAgent, RemoteSource
+from bkctl.source.dask.scheduler import RESOURCE, Scheduler, import_dask
+from bkctl.source.dask.store import WorkerStore
+from bkctl.source.topology.login import Login
+from bkctl.source.topology.topology_file import Host, Instance, Topology
+from bkctl.storage.relay import RelayServer
+from bkctl.storage.url import StorageSpec
+
+_MODULES_BY_SCHEME = {"s3": ("botocore",), "azblob": ("azure.storage.blob", "azure.identity")}
+# As in br, the hosts get the storage credentials of the machine on which the command runs.
+_VARIABLES_BY_SCHEME = {
+    "s3": "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_REGION AWS_DEFAULT_REGION "
+    "AWS_ENDPOINT_URL AWS_ENDPOINT_URL_S3 AWS_EC2_METADATA_DISABLED",
+    "gcs": "STORAGE_EMULATOR_HOST NO_GCE_CHECK",
+    "azblob": "AZURE_STORAGE_ACCOUNT AZURE_STORAGE_KEY AZURE_STORAGE_SAS_TOKEN AZURE_CLIENT_ID "
+    "AZURE_CLIENT_SECRET AZURE_TENANT_ID AZURE_ENCRYPTION_KEY",
+}
+_GRACE_SECONDS = 3.0
+_MAX_DEFAULT_JOBS = 8
+
+
+class RemoteCluster(Struct, frozen=True):
+    """A TiUP cluster whose stores are read on their own hosts.
+
+    `jobs` is the number of worker processes per store. If it is None, a host's stores share a
+    quarter of its CPU cores, which leaves the rest to TiKV.
+    """
+
+    topology: Topology
+    login: Login
+    jobs: int | None = None
+    work_dir: Path | None = None
+
+    @property
+    def paths(self) -> list[Path]:
+        """Each store's location in the form HOST:DIRECTORY, which identifies it in messages."""
+        return [
+            Path(f"{host.name}:{instance.data_dir}")
+            for host in self.topology.hosts
+            for instance in host.instances
+        ]
+
+
+class TopologyExecutor(DaskExecutor):
+    """A Dask executor whose workers bkctl has started itself.
+
+    A store that cannot be read is left out with a warning; replica selection then refuses any
+    Region without a quorum. A directory that a host cannot use directly is relayed over SSH.
+    """
+
+    reaches_local_files = True
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        stores: Sequence[ClusterStore],
+        relay: RelayServer,
+        warn: Callable[[str], None],
+    ) -> None:
+        super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
+        self._relay, self._warn = relay, warn
+        self._lost_host_messages: set[str] = set()
+        self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
+
+    def _leave_out(self, failed: StoreFailedError) -> bool:
+        if len(self._stores) == 1:
+            return False
+        self._stores = [store for store in self._stores if store is not failed.store]
+        self._warn(f"{failed.cause}; continuing without this store")
+        return True
+
+    @contextlib.contextmanager
+    def without_store(self, source: OpenStore) -> Iterator[None]:
+        """Leave out the store `source` whenever stores are opened inside the `with` statement."""
+        assert isinstance(source, RemoteSource)
+        before, excluded = self._stores, source.agent.store
+        self._stores = [store for store in before if store is not excluded] or before
+        try:
+            yield
+        finally:
+            self._stores = [each for each in before if each is excluded or each in self._stores]
+
+    def _no_worker_message(self, own: Readers) -> str:
+        message = f"{own.store.label}: the process that read the store was lost ({own.loss_reason})"
+        if message not in self._lost_host_messages:
+            self._lost_host_messages.add(message)
+            self._warn(f"{message}; its remaining ranges are read from new store snapshots")
+        return message
+
+    def is_lost_host_failure(self, message: str) -> bool:
+        return message in self._lost_host_messages
+
+    def _storage_for(
+        self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
+    ) -> StorageSpec:
+        if spec.scheme != "local":
+            return spec
+        key = agent.worker.address, spec, staging
+        if key not in self._specs:
+            is_direct = staging is not None and _is_shared(agent, staging)
+            self._specs[key] = spec if is_direct else self._relay.offer(spec, staging)
+        return self._specs[key]
+
+
+def _is_shared(agent: RemoteAgent, folder: Path) -> bool:
+    """Return whether a host sees this machine's directory `folder`, as the same user."""
+    probe = folder / f"probe-{uuid4().hex}"
+    probe.touch()
+    try:
+        return agent.ask(WorkerStore.owns_file, probe)
+    except WorkerDiedError:
+        return False  # the job that is sent next reports the loss, and is repeated elsewhere
+    finally:
+        probe.unlink()
+
+
+@contextlib.contextmanager
+def topology_executor(
+    cluster: RemoteCluster,
+    warn: Callable[[str], None],
+    storage: StorageSpec | None = None,
+    required_modules: Sequence[str] = (),
+) -> Iterator[TopologyExecutor]:
+    """Start temporary workers on the cluster's hosts, and yield an executor that uses them.
+
+    `warn` is called for each host or store that is left out. `storage` is the storage that the
+    hosts will access, and `required_modules` are further optional libraries that they need. Raise
+    UsageError if a host is not set up correctly, and BkctlError if all hosts are down.
+    """
+    import_dask("--topology", has_web_pages=False)
+    try:
+        from bkctl.source.topology.deployment import DeploymentRequest, deployed
+        from bkctl.source.topology.ssh import SshClient
+    except ImportError:
+        raise missing_library("--topology", "asyncssh>=2.19") from None
+    hosts, scheme = cluster.topology.hosts, "" if storage is None else storage.scheme
+    pairs = [(host, instance) for host in hosts for instance in host.instances]
+    stores = {pair: _store(number, pair[1]) for number, pair in enumerate(pairs, 1)}
+
+    def resources(host: Host, cores: int) -> dict[str, int]:
+        default = min(_MAX_DEFAULT_JOBS, cores // 4 // len(host.instances))
+        jobs = max(1, min(cluster.jobs or default, 4 * cores))
+        return {f"{RESOURCE}{stores[host, each].id}": jobs for each in host.instances}
+
+    variables = _VARIABLES_BY_SCHEME.get(scheme, "").split()
+    with contextlib.ExitStack() as stack:
+        relay = stack.enter_context(RelayServer())
+        request = DeploymentRequest(
+            hosts,
+            SshClient.load(cluster.login),
+            ("distributed", *_MODULES_BY_SCHEME.get(scheme, ()), *required_modules),
+            resources,
+            {name: os.environ[name] for name in variables if name in os.environ},
+            cluster.work_dir,
+            relay,
+        )
+        deployment = stack.enter_context(deployed(request))
+        down = [f"host {host} is down ({why})" for host, why in deployment.down.items()]
+        if len(down) == len(hosts):
+            raise BkctlError(f"cannot reach any host in {cluster.topology.path}: {'; '.join(down)}")
+        for message in down:
+            warn(f"{message}; continuing without its stores")
+        up = [store for (host, _), store in stores.items() if host not in deployment.down]
+        scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
+        yield TopologyExecutor(scheduler, up, relay, warn)
+
+
+def _store(number: int, instance: Instance) -> ClusterStore:
+    place = Place("*", {"path": instance.data_dir})
+    return ClusterStore(number, (place,), f"TiKV {instance.address}")

@@ -1,0 +1,439 @@
+"""Run range jobs in a worker process, opening the store snapshot and the storage only once."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec import Struct
+
+from bkctl.errors import BkctlError, CancelledError, ShortageError
+from bkctl.mvcc.format.lock import BlockedError, DecidedLock
+from bkctl.mvcc.format.lock_summary import LockCounts, summarize_locks
+from bkctl.mvcc.scan.lock_bypass import Bypass
+from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
+from bkctl.process import heartbeat
+from bkctl.process.events import PhaseSeconds
+from bkctl.process.shortage import describe_failure, shortage_from_error
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.worker.key_routes import Routes
+from bkctl.source.worker.messages import (
+    BackupTask,
+    RangeAdvanced,
+    RangeDone,
+    RangeFailed,
+    RangeJob,
+    RangesEnded,
+    RangeStarted,
+    StorageUsed,
+)
+from bkctl.source.worker.txn_range import Advance, BaseChain, Ranges
+from bkctl.source.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
+from bkctl.storage.base import Storage
+from bkctl.storage.metrics import Metrics
+from bkctl.storage.url import open_storage, writer_bucket
+from bkctl.store.datadir.released_files import raise_if_stopped
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+
+_REPORT_SECONDS = 0.2
+_MAX_VIEWS = 2
+# Up to this many small ranges, scanned within _REPORT_SECONDS, are saved together.
+_SHARED_RANGES = 64
+
+Emit = Callable[[Any], None]
+
+
+class _Opened:
+    """The store snapshots and the backup storage that a worker process keeps open between jobs.
+
+    They belong to one backup task at a time.
+    """
+
+    def __init__(self) -> None:
+        self._task: BackupTask | None = None
+        self._databases: dict[int, Database] = {}
+        self._storage: Storage | None = None
+        self._saver: Saver | None = None
+        self._deciding: dict[int, Database] = {}
+        self._base: BaseChain | None = None
+        self._routes: Routes | None = None
+        self.storage_metrics = Metrics()
+        self.lock_counts = LockCounts()
+
+    def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
+        if self._task != task or not (self._storage and self._saver):
+            self.close()
+            self._storage = open_storage(task.storage, self.storage_metrics)
+            self._saver = Saver(
+                self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
+            )
+            self._task, self._base = task, BaseChain(self._storage, task)
+        if view not in self._databases:
+            # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
+            while len(self._databases) >= _MAX_VIEWS:
+                self._databases.pop(next(iter(self._databases))).close()
+            self._databases[view] = task.open_view(view)
+        return self._databases[view], self._storage, self._saver
+
+    def base(self) -> BaseChain:
+        """Return the earlier backups with which the current incremental backup compares its data.
+
+        Call this only after the `get` method has opened the stores for the current backup.
+        """
+        assert self._base is not None
+        return self._base
+
+    def decider(self, task: BackupTask) -> LockDecider | None:
+        """Return an object that resolves transaction locks from the status in the store snapshots.
+
+        Return None if lock resolution is disabled in the backup's settings, `task`.
+        """
+        if not task.decides_locks:
+            return None
+
+        def open_stores() -> Iterator[Database]:
+            return (self._whole_store(task, number) for number in range(len(task.views)))
+
+        if task.routes is None:
+            return LockDecider(open_stores)
+        if self._routes is None:
+            self._routes = Routes.read(task.routes)
+        routes = self._routes
+
+        def home(raw_key: bytes) -> Database | None:
+            number = routes.view_of(raw_key)
+            return None if number is None else list(open_stores())[number]
+
+        return LockDecider(open_stores, home)
+
+    def bypass(self, task: BackupTask, own_view: int) -> Bypass:
+        """Return the transactions whose locks a scan of the store `own_view` ignores.
+
+        Primary locks are looked up in that store, and in the others unless they are remote.
+        """
+        others = [n for n, view in enumerate(task.views) if n != own_view and not view.place]
+        return Bypass(
+            task.end_ts,
+            task.bypassed,
+            lambda: (self._whole_store(task, number) for number in (own_view, *others)),
+        )
+
+    def _whole_store(self, task: BackupTask, number: int) -> Database:
+        if number not in self._deciding:
+            view = task.views[number]
+            self._deciding[number] = open_database(view.deciding_dir, view.source)
+        return self._deciding[number]
+
+    def close(self) -> None:
+        if self._saver is not None:
+            self._saver.close()
+        for database in (*self._deciding.values(), *self._databases.values()):
+            database.close()
+        self._deciding.clear()
+        self.lock_counts.clear()
+        self._databases.clear()
+        if self._base is not None:
+            self._base.close()
+        if self._storage is not None:
+            self._storage.close()
+        self._task = self._storage = self._saver = self._base = self._routes = None
+
+
+_opened = _Opened()
+_ending: list[JobRun] = []
+"""Jobs whose scans are finished but whose files are still being saved."""
+
+
+def close_opened() -> None:
+    """Close this process's store snapshots and storage, before a snapshot is removed."""
+    _opened.close()
+
+
+class _Scanned(Struct, frozen=True):
+    """A scanned range and its files, which may still be uploading."""
+
+    number: int
+    brange: BackupRange
+    files: list[PendingFile]
+    decided: list[DecidedLock]
+    snapshot_seconds: float
+    scan_seconds: float
+    is_unchanged: bool = False
+    content: bytes = b""
+    newest_ts: int = 0
+
+
+def _record(
+    storage: Storage,
+    task: BackupTask,
+    scanned: Sequence[_Scanned],
+    saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
+) -> None:
+    """Write a checkpoint for each key range whose files are saved, so that a resumed run can skip
+    it.
+
+    `saved` lists these ranges as pairs: (index of the range in `scanned`, the range's files).
+    """
+    if storage.discards or not task.writes_checkpoints:
+        return
+    finished = [
+        FinishedRange(
+            one.brange.region.id,
+            one.brange.region.epoch.version,
+            one.brange.raw_start_key,
+            one.brange.raw_end_key,
+            files,
+            tuple(one.decided),
+            one.brange.as_of,
+            is_unchanged=one.is_unchanged,
+            content=one.content,
+            takes_all=one.brange.takes_all and not one.is_unchanged,
+            newest_ts=one.newest_ts,
+        )
+        for one, files in ((scanned[place], files) for place, files in saved)
+    ]
+    write_checkpoints(storage, task.name, finished, task.records)
+
+
+class _Saves:
+    """A pipe through which upload threads wake the worker process when backup files are saved."""
+
+    def __init__(self) -> None:
+        self._pipe: tuple[int, int] | None = None
+
+    def open(self) -> None:
+        """Create the pipe if necessary. Call this after forking, so that each
+        worker has its own.
+        """
+        if self._pipe is None:
+            self._pipe = os.pipe()
+            for end in self._pipe:
+                os.set_blocking(end, False)
+
+    def fileno(self) -> int:
+        assert self._pipe is not None
+        return self._pipe[0]
+
+    def notify(self) -> None:
+        assert self._pipe is not None
+        with contextlib.suppress(BlockingIOError):  # a full pipe wakes the worker anyway
+            os.write(self._pipe[1], b"s")
+
+    def forget(self) -> None:
+        assert self._pipe is not None
+        with contextlib.suppress(BlockingIOError):
+            while os.read(self._pipe[0], 4096):
+                pass
+
+
+_saves = _Saves()
+
+
+class JobRun:
+    """A running job, which scans its ranges in turn while their files are saved in the background.
+
+    After the scans, the worker pool uses this object to wait for the remaining uploads.
+    """
+
+    def __init__(self, job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
+        self.task = job.task
+        self._numbered = job.ranges
+        self._ranges = Ranges(job.task, job.ranges, _opened.base)
+        self._decided = None if job.decided is None else DecidedLocks(job.decided)
+        self._emit = emit
+        self._cancelled = cancelled
+        # Scanned ranges waiting to be saved together, the start time of the first, and those being
+        # saved.
+        self._scanned: list[_Scanned] = []
+        self._since = 0.0
+        self._saving: deque[tuple[list[_Scanned], PendingRanges]] = deque()
+
+    def run(self) -> None:
+        """Scan and write each key range of this job, stopping early if the backup is cancelled."""
+        try:
+            for place in range(len(self._numbered)):
+                if self._cancelled():
+                    break
+                self._scan(place)
+        except CancelledError:
+            pass
+        self._save()
+        if self._saving:
+            _ending.append(self)
+
+    def fileno(self) -> int:
+        return _saves.fileno()
+
+    def tell(self) -> bool:
+        """Report the ranges whose files are all saved, and return whether the job is finished."""
+        _saves.forget()
+        self.report_saved(wait=False)
+        if self._saving:
+            return False
+        if self in _ending:
+            _ending.remove(self)
+        self._emit(StorageUsed(_opened.storage_metrics.take()))
+        return True
+
+    def wait(self) -> None:
+        """Wait until all files are saved, and report the remaining ranges."""
+        self.report_saved(wait=True)
+        self.tell()
+
+    def _scan(self, place: int) -> None:
+        """Scan the job's key range at index `place`, and write its backup files.
+
+        The range is reported as done later, once its files are saved.
+        """
+        number, brange = self._numbered[place]
+        self._emit(RangeStarted(number))
+        started_at = time.monotonic()
+        try:
+            self.task.note_current_store(brange.view)
+            database, _, saver = _opened.get(self.task, brange.view)
+            opened = time.monotonic()
+            decided: list[DecidedLock] = []
+            decider: Decider | None = self._decided or _opened.decider(self.task)
+            advance = self._advance(number)
+            is_unchanged = self._ranges.is_unchanged(place, database, advance)
+            files: list[PendingFile] = []
+            if not is_unchanged:
+                bypass = _opened.bypass(self.task, brange.view)
+                files = self._ranges.backup(
+                    place, database, saver, advance, decider, decided, bypass
+                )
+        except BkctlError as e:
+            if isinstance(e, CancelledError):
+                raise
+            self._emit(_failure(number, e))
+        except (OSError, MemoryError) as e:
+            self._emit(_failure(number, e))
+        else:
+            scanned = time.monotonic()
+            seconds = opened - started_at, scanned - opened
+            self._since = self._since if self._scanned else started_at
+            self._scanned.append(
+                _Scanned(
+                    number,
+                    brange,
+                    files,
+                    summarize_locks(decided, _opened.lock_counts),
+                    *seconds,
+                    is_unchanged=is_unchanged,
+                    content=self._ranges.content,
+                    newest_ts=self._ranges.newest_ts,
+                )
+            )
+            if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:
+                self._save()
+        self.report_saved(wait=False)
+
+    def _save(self) -> None:
+        """Start saving the files and checkpoints of the scanned ranges."""
+        if not self._scanned:
+            return
+        scanned, self._scanned = self._scanned, []
+        _, storage, saver = _opened.get(self.task, scanned[0].brange.view)
+        files = [one.files for one in scanned]
+        pending = saver.finish_ranges(files, partial(_record, storage, self.task, scanned))
+        self._saving.append((scanned, pending))
+        pending.add_done_callback(lambda _: _saves.notify())
+        gc.collect(0)
+
+    def report_saved(self, *, wait: bool) -> None:
+        """Report the ranges whose files are all saved; with `wait`, block until all ranges are
+        saved.
+        """
+        while self._saving:
+            scanned, pending = self._saving[0]
+            if not wait and not pending.done():
+                return
+            self._saving.popleft()
+            try:
+                outcomes = heartbeat.result_of(pending)
+            except (BkctlError, OSError, MemoryError) as e:  # writing the checkpoints failed
+                outcomes = [e] * len(scanned)
+            ends = tuple(map(_build_result_event, scanned, outcomes))
+            self._emit(RangesEnded(ends, self._ranges.newest_ts))
+
+    def _advance(self, number: int) -> Advance:
+        reported_at = time.monotonic()
+
+        def advance(kvs: int, plain_bytes: int) -> None:
+            nonlocal reported_at
+            if self._cancelled():
+                raise CancelledError(0)
+            # Files that are open stay readable, so a release alone does not end the writing.
+            for view in self.task.views:
+                raise_if_stopped(view.db_dir.parent)
+            now = time.monotonic()
+            if now - reported_at >= _REPORT_SECONDS:
+                reported_at = now
+                self._emit(RangeAdvanced(number, kvs, plain_bytes))
+                self._save()
+                for run in (*_ending, self):
+                    run.report_saved(wait=False)
+
+        return advance
+
+
+def _failure(
+    number: int, error: BkctlError | OSError | MemoryError, system_kind: str = "other"
+) -> RangeFailed:
+    """Return the event for a failed range; `system_kind` is the kind of a built-in exception."""
+    if isinstance(error, BkctlError):
+        is_shortage = isinstance(error, ShortageError)
+        lock = error.lock if isinstance(error, BlockedError) else None
+        return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage, lock)
+    is_shortage = shortage_from_error(error) is not None
+    return RangeFailed(number, system_kind, describe_failure(error), None, is_shortage)
+
+
+def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
+    if isinstance(outcome, (BkctlError, OSError, MemoryError)):
+        return _failure(one.number, outcome, "storage")
+    seconds = PhaseSeconds(one.snapshot_seconds, one.scan_seconds, outcome.seconds)
+    return RangeDone(
+        one.number,
+        outcome.files,
+        tuple(one.decided),
+        seconds,
+        is_unchanged=one.is_unchanged,
+        content=one.content,
+    )
+
+
+def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:
+    """Scan the key ranges of a backup job in turn, and start saving their files.
+
+    Each range results in one RangeDone or RangeFailed event. An error in one range does not stop
+    the others, but cancellation does. Return the JobRun, which reports the ranges whose files are
+    still being saved.
+    """
+    # Reference counting frees everything that the hot loop allocates; the collector only costs
+    # time.
+    gc.disable()
+    for earlier in _ending:
+        if earlier.task != job.task:  # it may use a different storage
+            earlier.report_saved(wait=True)
+    _saves.open()
+    run = JobRun(job, emit, cancelled)
+    run.run()
+    return run
+
+
+def run_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
+    """Back up a batch of key ranges, and wait until all of their files are saved.
+
+    `emit` receives the progress events and the result of each range.
+    """
+    begin_job(job, emit, cancelled).wait()

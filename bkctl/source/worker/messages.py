@@ -1,0 +1,281 @@
+"""Define the tasks and jobs that are sent to workers, and the events that workers send back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
+
+from bkctl.process import heartbeat
+from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.store.db.open_database import open_database
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bkctl.codec.cipher import Cipher
+    from bkctl.mvcc.entries.entry_batch import EntryBatch
+    from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
+    from bkctl.mvcc.scan.default_cf_values import LongValues
+    from bkctl.mvcc.scan.raw_scan import RawLayout
+    from bkctl.process.events import OperationCounts, PhaseSeconds
+    from bkctl.regions.plan import BackupRange
+    from bkctl.repository.backupmeta.meta import BackupFile
+    from bkctl.source.worker.uploader import PendingFile, Saver
+    from bkctl.sst.write.writer import Compression
+    from bkctl.storage.url import StorageSpec
+    from bkctl.store.db.database import Database
+
+DEFAULT_SST_MAX_SIZE = 144 << 20
+
+
+class StoreSnapshotRef(Struct, frozen=True):
+    """The information that a worker process needs to open a snapshot of a TiKV store.
+
+    - `db_dir`: the RocksDB directory to scan, which may omit SST files without changes.
+    - `source`: the store's original path, for messages.
+    - `deciding_dir`: a snapshot with all SST files, in which transaction status is looked up.
+    - `place`: the ID of the remote process that holds the snapshot, or empty if it is local.
+    """
+
+    db_dir: Path
+    source: Path
+    store_id: int
+    deciding_dir: Path
+    place: str = ""
+
+
+class RangeOutput(Protocol):
+    """An interface for writing the transactional data of one key range to files.
+
+    Call `finish` or `abandon` to close it.
+    """
+
+    @property
+    def room(self) -> int:
+        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
+        file.
+        """
+
+    @property
+    def total_kvs(self) -> int:
+        """The number of entries written so far, across all files."""
+
+    @property
+    def total_bytes(self) -> int:
+        """The uncompressed bytes written so far, across all files."""
+
+    def write(self, batch: EntryBatch, long_values: LongValues) -> None:
+        """Write a batch of MVCC entries, whose keys must follow those already written.
+
+        `long_values` supplies the values that are stored in the default CF.
+        """
+
+    def finish(self) -> list[PendingFile]:
+        """Save the last file, and return all files, which may still be uploading."""
+
+    def abandon(self) -> None:
+        """Delete the unfinished file."""
+
+    def discard(self) -> None:
+        """Delete the files that were already saved, because the range will be backed up again."""
+
+
+class BackupTask(Struct, frozen=True):
+    """The settings that worker processes use for every key range of one backup.
+
+    Timestamps are TSOs, and sizes are bytes.
+
+    - `views`: the store snapshots. Each key range has the index of the one to read.
+    - `family`: the column family of a RawKV backup.
+    - `name`: the backup's directory in the storage.
+    - `staging`: the local directory in which files are written before they are saved.
+    - `decides_locks`: whether to resolve a transaction lock if the snapshots show its outcome.
+    - `routes`: a file that maps keys to stores (`bkctl.source.worker.key_routes`). It is set
+      if the cluster is offline, so that every transaction's outcome can be inferred.
+    - `cipher`: encrypts the files.
+    - `api_version`: determines the RawKV encoding.
+    - `staging_cipher`: without `cipher`, encrypts the files only while they are in `staging`.
+    - `records`: the backup's subdirectory for checkpoints.
+    - `writer`: a number in file names that keeps those of different machines distinct.
+    - `by_table`: whether each file holds the rows or one index of one table, as br requires.
+    - `hidden`: a file of keys to skip (`bkctl.store.scan.excluded_keys`).
+    - `base`: the names of the earlier backups, oldest first, with which ranges are compared.
+    - `has_free_core`: whether there are fewer workers than CPU cores.
+    - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
+    - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
+    - `most_segments`: each range's share of the segments that the report records.
+    """
+
+    views: tuple[StoreSnapshotRef, ...]
+    start_ts: int
+    end_ts: int
+    is_raw: bool
+    family: str
+    compression: Compression
+    sst_max_size: int
+    storage: StorageSpec
+    name: str
+    staging: Path
+    decides_locks: bool = False
+    routes: Path | None = None
+    cipher: Cipher | None = None
+    api_version: int = API_V1
+    staging_cipher: Cipher | None = None
+    records: str = CHECKPOINT_FOLDER
+    writer: int = 0
+    by_table: bool = False
+    hidden: Path | None = None
+    base: tuple[str, ...] = ()
+    has_free_core: bool = True
+    bypassed: tuple[int, ...] = ()
+    writes_checkpoints: bool = True
+    most_segments: int = 1
+
+    @property
+    def raw_layout(self) -> RawLayout:
+        """The encoding of RawKV data, and the time range of the versions to include."""
+        from bkctl.mvcc.scan.raw_scan import RawLayout
+
+        return RawLayout(self.api_version, self.start_ts, self.end_ts)
+
+    @property
+    def content_key(self) -> bytes:
+        """The secret key with which content digests are computed; empty for an unencrypted backup.
+
+        It is needed because the digests are stored unencrypted next to the encrypted files.
+        """
+        return b"" if self.cipher is None else self.cipher.content_key
+
+    @property
+    def sums_keys(self) -> bool:
+        """Whether to compute a digest of each range's visible keys, for use by later backups."""
+        return True
+
+    @property
+    def records_files(self) -> bool:
+        """Whether to record the state of each range's SST files, for use by later backups."""
+        return True
+
+    @property
+    def reused_codec(self) -> str:
+        """The compression codec whose SST blocks can be copied to the output without recompression.
+
+        It is empty if the task writes no SST files.
+        """
+        return self.compression.reused_codec
+
+    def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:
+        """Return a writer for a custom output format, or None to write ordinary backup SST files.
+
+        The writer receives the transactional data of one key range. This implementation returns
+        None, and subclasses override it.
+        """
+        return None
+
+    def write_raw(
+        self,
+        number: int,
+        brange: BackupRange,
+        database: Database,
+        saver: Saver,
+        advance: Callable[[int, int], None],
+    ) -> list[PendingFile] | None:
+        """Let a subclass write a RawKV key range in a custom output format, and return the files.
+
+        This implementation returns None, which means that ordinary backup SST files are written.
+        """
+        return None
+
+    def note_current_store(self, view: int) -> None:
+        """Record the path of store number `view`, so that a RocksDB crash can
+        be reported with it.
+        """
+        heartbeat.note(str(self.views[view].source))
+
+    def open_view(self, view: int) -> Database:
+        """Open the store snapshot with index `view`; raise CorruptionError if it is corrupt."""
+        database = open_database(self.views[view].db_dir, self.views[view].source)
+        database.reused_codec = self.reused_codec
+        if self.hidden is not None:
+            from bkctl.store.scan.excluded_keys import HiddenKeys
+
+            database.hidden = HiddenKeys.read(self.hidden)
+        return database
+
+
+class RangeJob(Struct, frozen=True):
+    """A batch of key ranges for one worker to back up, each with a number unique in the run.
+
+    `decided` are the transaction locks in these ranges that were resolved in advance, or None.
+    """
+
+    task: BackupTask
+    ranges: tuple[tuple[int, BackupRange], ...]
+    decided: tuple[DecidedLock, ...] | None = None
+
+
+class RangeStarted(Struct, frozen=True):
+    """A worker's report that it has started to scan the key range identified by `number`."""
+
+    number: int
+
+
+class RangeAdvanced(Struct, frozen=True):
+    """A progress event: the records and uncompressed bytes written so far for a range."""
+
+    number: int
+    kvs: int
+    plain_bytes: int
+
+
+class RangeDone(Struct, frozen=True):
+    """A worker's report that a key range is backed up and its files are saved.
+
+    `files` is empty if the range has no visible data, or if it is unchanged since the base backup.
+    `content` describes the range for the next backup (`bkctl.mvcc.scan.changed_segments`), or is
+    empty.
+    """
+
+    number: int
+    files: tuple[BackupFile, ...]
+    decided_locks: tuple[DecidedLock, ...] = ()
+    seconds: PhaseSeconds | None = None
+    is_unchanged: bool = False
+    content: bytes = b""
+
+
+class RangeFailed(Struct, frozen=True):
+    """A worker's report that a key range could not be backed up, with the error's kind and message.
+
+    `raw_key` is the user key that caused the failure, if it is known. `is_shortage` says that the
+    worker ran out of a resource. `lock` is the transaction lock that blocked the range.
+    """
+
+    number: int
+    kind: str
+    message: str
+    raw_key: bytes | None = None
+    is_shortage: bool = False
+    lock: BlockingLock | None = None
+
+
+class RangesEnded(Struct, frozen=True):
+    """A worker's report of the results of several key ranges whose files were saved together.
+
+    It also carries the newest commit timestamp seen so far in the job.
+    """
+
+    ends: tuple[RangeDone | RangeFailed, ...]
+    newest_ts: int = 0
+
+
+class StorageUsed(Struct, frozen=True):
+    """The storage operations that a worker has performed since its previous report."""
+
+    counts: tuple[OperationCounts, ...]
+
+
+RangeEvent = RangeStarted | RangeAdvanced | RangeDone | RangeFailed | RangesEnded | StorageUsed

@@ -1,0 +1,245 @@
+"""Scan ranges and write their files, like TiKV's `BackupRange::backup`.
+
+Starting a scan takes longer than reading a small range, so adjacent ranges share one scan, whose
+output is split at the range boundaries:
+
+    ranges      |  a  |  b  |  c  | d, locked |  e  |  f  |
+    scans       |-----------------|-----------|-----------|
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from bkctl.errors import BkctlError, CancelledError, LowSpaceError
+from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
+from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
+from bkctl.mvcc.scan.lock_bypass import Bypass
+from bkctl.mvcc.scan.lock_resolution import Decider
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.source.worker import raw_range as raw_ranges
+from bkctl.source.worker.file_rotation import RangeFiles
+from bkctl.source.worker.messages import BackupTask, RangeOutput
+from bkctl.source.worker.uploader import PendingFile, Saver
+from bkctl.storage.base import Storage
+from bkctl.store.db.database import Database
+
+_SEGMENTS_PER_RANGE = 256
+
+Advance = Callable[[int, int], None]
+"""A callback for each batch, with the records and uncompressed bytes so far; it
+raises to cancel.
+"""
+
+
+class BaseChain:
+    """The earlier backups with which a worker compares key ranges during an incremental backup.
+
+    The backups are opened on first use.
+    """
+
+    def __init__(self, storage: Storage, task: BackupTask) -> None:
+        self._storage, self._task = storage, task
+        self._records: ChainRecords | None = None
+        self.chain = Chain(task.start_ts, lambda lower, upper: self.records().scan(lower, upper))
+
+    def records(self) -> ChainRecords:
+        """Return a reader for the records of the base backup chain, opening it on first use."""
+        if self._records is None:
+            task = self._task
+            family = task.family if task.is_raw else "write"
+            self._records = ChainRecords(self._storage, task.base, family, task.cipher)
+        return self._records
+
+    def close(self) -> None:
+        """Close the open SST files of the earlier backups."""
+        if self._records is not None:
+            self._records.close()
+
+
+class Ranges:
+    """A scanner that backs up the transactional key ranges of one job, in order.
+
+    Adjacent ranges share a single scan where possible. Methods identify a range by its index in the
+    job, `place`.
+    """
+
+    def __init__(
+        self,
+        task: BackupTask,
+        numbered: Sequence[tuple[int, BackupRange]],
+        open_base: Callable[[], BaseChain],
+    ) -> None:
+        """Store the job's ranges; `open_base` returns the base backup chain to
+        compare them with.
+        """
+        self._task, self._open_base = task, open_base
+        self._numbers = [number for number, _ in numbered]
+        self._ranges = [brange for _, brange in numbered]
+        self._shared: EntryScanner | None = None
+        # The index of the first range after those that the current scan covers.
+        self._stop = 0
+        self.newest_ts = 0
+        """The newest commit timestamp seen so far, even outside the backup's time range."""
+        self.content = b""
+        """The encoded segments of the last range processed, or empty if they are unknown."""
+
+    def backup(
+        self,
+        place: int,
+        database: Database,
+        saver: Saver,
+        advance: Advance,
+        decider: Decider | None = None,
+        decided: list[DecidedLock] | None = None,
+        bypass: Bypass | None = None,
+    ) -> list[PendingFile]:
+        """Back up the key range at index `place`, and return its files, which may still be
+        uploading.
+
+        A range without visible data has no files. Otherwise the files cover it and do not overlap.
+
+        - `advance`: a progress callback, which raises to cancel the scan.
+        - `decider`: looks up the outcome of a lock's transaction. Locks that it resolves do not
+          block the range.
+        - `decided`: an output list that receives the resolved locks.
+        - `bypass`: the transactions whose locks are ignored, because they can only commit later.
+
+        Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
+        """
+        task, brange = self._task, self._ranges[place]
+        if task.is_raw:
+            written = task.write_raw(self._numbers[place], brange, database, saver, advance)
+            if written is not None:
+                return written
+            pending, newest_ts = raw_ranges.backup_raw(
+                task, brange, database, saver, advance, self._open_base().records
+            )
+            self.newest_ts = max(self.newest_ts, newest_ts)
+            return pending
+        if place >= self._stop:
+            self._begin(place, database)
+        # The report is not encrypted, and would reveal the segments' first keys.
+        limit = _SEGMENTS_PER_RANGE if task.cipher is None else 1
+        budget = SegmentBudget(task.most_segments, limit)
+        recorder = Recorder(database, task.end_ts, task.content_key, budget, task.records_files)
+        if self._shared is not None:
+            files = self._open_output(place, saver)
+            try:
+                return self._fill(files, self._shared, brange, recorder, advance)
+            except CancelledError:
+                raise
+            except BkctlError:
+                # The error may be in a later range, so retry this range with its own scan.
+                files.discard()
+                self._shared, self._stop = None, place + 1
+        if brange.is_compared:
+            bounds = brange.data_start_key, brange.data_end_key
+            scanner: EntryScanner = ChangedScanner(
+                recorder,
+                self._open_base().chain,
+                decode_segments(brange.content, *bounds).segments,
+                brange.data_end_key,
+                lambda: advance(files.total_kvs, files.total_bytes),
+            )
+        else:
+            scanner = self._scanner(place, place + 1, database)
+        locks = scanner.check_locks(decider, bypass)
+        recorder.has_decided = bool(locks)
+        files = self._open_output(place, saver)
+        pending = self._fill(files, scanner, brange, recorder, advance)
+        if decided is not None:
+            decided.extend(locks)
+        return pending
+
+    def _open_output(self, place: int, saver: Saver) -> RangeOutput:
+        task, brange = self._task, self._ranges[place]
+        files = task.begin_range(self._numbers[place], brange, saver)
+        return RangeFiles(task, saver, brange) if files is None else files
+
+    def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
+        """Return whether a RawKV range matches the base backup, and so need not be backed up.
+
+        Raise the same errors as `backup`.
+        """
+        task, brange = self._task, self._ranges[place]
+        return task.is_raw and raw_ranges.is_unchanged(task, brange, database, advance)
+
+    def _fill(
+        self,
+        files: RangeOutput,
+        scanner: EntryScanner,
+        brange: BackupRange,
+        recorder: Recorder,
+        advance: Advance,
+    ) -> list[PendingFile]:
+        """Write the scanner's entries for one range to `files`, and return the saved files."""
+        self.content = b""
+        scans_all_keys = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
+        visible_keys = SegmentSums(recorder.secret, brange.data_start_key, recorder.budget)
+        try:
+            while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
+                advance(files.total_kvs, files.total_bytes)
+                if scans_all_keys:
+                    batch.add_keys_to(visible_keys)
+                files.write(batch, scanner.long_values)
+                # Free the batch before the next one is read.
+                del batch
+            if isinstance(scanner, ChangedScanner):
+                self._note_segments(brange, scanner.segments)
+            elif scans_all_keys:
+                segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
+                self._note_segments(brange, segments)
+            return files.finish()
+        except BaseException as e:
+            files.abandon()
+            if isinstance(e, LowSpaceError):
+                files.discard()
+            raise
+        finally:
+            self.newest_ts = max(self.newest_ts, scanner.newest_ts)
+
+    def _note_segments(self, brange: BackupRange, segments: Iterable[Segment]) -> None:
+        found = Segments(self._task.views[brange.view].store_id, tuple(segments))
+        self.content = encode_segments(found, brange.data_end_key)
+
+    def _begin(self, place: int, database: Database) -> None:
+        """Start a scan that the job's key range number `place` shares with the adjacent ranges
+        after it.
+
+        Only ranges without transaction locks share a scan. No scan is started if fewer than two
+        ranges can share it.
+        """
+        ranges, stop = self._ranges, place + 1
+        # A compared range needs its own scan, because it has its own digest.
+        is_alone = ranges[place].is_compared
+        while not is_alone and stop < len(ranges) and _is_next(ranges[stop - 1], ranges[stop]):
+            stop += 1
+        if stop > place + 1:
+            bounds = ranges[place].data_start_key, ranges[stop - 1].data_end_key
+            for locked_key, _ in database.scan("lock", *bounds).take(1):
+                while stop > place and ranges[stop - 1].data_end_key > locked_key:
+                    stop -= 1
+        is_shared = stop > place + 1
+        self._shared = self._scanner(place, stop, database) if is_shared else None
+        self._stop = max(stop, place + 1)
+
+    def _scanner(self, place: int, stop: int, database: Database) -> EntryScanner:
+        first, last = self._ranges[place], self._ranges[stop - 1]
+        start_ts, end_ts = self._task.start_ts, self._task.end_ts
+        bounds = first.data_start_key, last.data_end_key
+        return EntryScanner(database, *bounds, 0 if first.takes_all else start_ts, end_ts)
+
+
+def _is_next(brange: BackupRange, other: BackupRange) -> bool:
+    """Return whether key range `other` directly follows `brange` and can share its scan."""
+    return (brange.data_end_key, brange.view, brange.takes_all, brange.is_compared) == (
+        other.data_start_key,
+        other.view,
+        other.takes_all,
+        other.is_compared,
+    )

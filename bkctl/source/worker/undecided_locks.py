@@ -1,0 +1,80 @@
+"""Find all keys whose transaction locks cannot be resolved, so that a salvage can omit them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from itertools import count, islice
+
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import decode_data_key, encode_ts
+from bkctl.mvcc.format.lock import parse_lock
+from bkctl.mvcc.scan.lock_resolution import LockDecider
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.source.worker.key_routes import Routes
+from bkctl.source.worker.messages import RangeJob
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+
+_BATCH = 1024
+_MOST_LISTED = 1000
+
+
+def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
+    """Yield, in batches, the raw user keys in the job's ranges that such a lock blocks."""
+    task = job.task
+    with ExitStack() as stack:
+        stores = [
+            stack.enter_context(closing(open_database(view.deciding_dir, view.source)))
+            for view in task.views
+        ]
+        routes = Routes(()) if task.routes is None else Routes.read(task.routes)
+
+        def home(raw_key: bytes) -> Database | None:
+            number = routes.view_of(raw_key)
+            return None if number is None else stores[number]
+
+        decider = LockDecider(lambda: stores, home)
+        numbers = count()
+        for _, brange in job.ranges:
+            runs = _undecided_runs(stores[brange.view], brange, task.end_ts, decider, numbers)
+            while batch := list(islice(runs, _BATCH)):
+                yield batch
+
+
+def _undecided_runs(
+    store: Database, brange: BackupRange, end_ts: int, decider: LockDecider, numbers: Iterator[int]
+) -> Iterator[KeyRange]:
+    """Yield the blocked keys of a range, which `numbers` counts.
+
+    Once there are many, those with no other key between them share one key range.
+    """
+    scan = store.scan("lock", brange.data_start_key, brange.data_end_key)
+    run: KeyRange | None = None
+    previous = b""
+    while records := scan.take(_BATCH):
+        for data_key, value in records:
+            before, previous = previous, b""
+            try:
+                raw_key, lock = decode_data_key(data_key), parse_lock(value)
+                if not lock.blocks(raw_key, end_ts) or decider.decide(raw_key, lock):
+                    continue
+            except CorruptionError:
+                continue  # The scan of the range reports this key.
+            may_join = next(numbers) >= _MOST_LISTED and before
+            if run is not None and not (may_join and _are_neighbors(store, before, data_key)):
+                yield run
+                run = None
+            run = KeyRange(raw_key if run is None else run.start_key, raw_key + b"\0")
+            previous = data_key
+    if run is not None:
+        yield run
+
+
+def _are_neighbors(store: Database, first: bytes, second: bytes) -> bool:
+    """Return whether no key between two data keys has a version."""
+    try:
+        return not store.scan("write", first + encode_ts(0) + b"\0", second, readahead=0).take(1)
+    except CorruptionError:
+        return False
