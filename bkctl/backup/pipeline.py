@@ -12,19 +12,12 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
 from msgspec import structs
 
-from bkctl.backup.finalize.br_schemas import with_schemas
-from bkctl.backup.finalize.recovery_point import (
-    is_clock_behind,
-    is_complete_at_end_ts,
-    is_older_than_base,
-    with_store_states,
-)
+from bkctl.backup.finalize.br_schemas import find_schemas, with_schemas
 from bkctl.backup.finalize.report import (
     capture_lineages,
     describe_store_problems,
@@ -38,14 +31,13 @@ from bkctl.backup.finalize.resume import (
     check_same_settings,
     claim_info,
     keep_finished,
+    lost_settings,
     was_any_store_reverted,
     was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.backup.incremental.base_selection import (
     BackupIdentity,
-    Base,
-    check_gc_safe_point,
     find_base,
     find_base_of_window,
     find_unfinished,
@@ -55,7 +47,8 @@ from bkctl.backup.incremental.timestamp_eligibility import (
     RAWKV_INELIGIBLE,
     find_timestamp_eligible_keys,
 )
-from bkctl.cluster.stores import Stores
+from bkctl.backup.job import Claimed, Job
+from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.errors import GcPassedError, StorageError
 from bkctl.mvcc.entries.raw_digest import ContentHash
@@ -71,28 +64,28 @@ from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
-from bkctl.source.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.source.gc_hold import check_gc_safe_point
+from bkctl.source.model.base import Base
+from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.range_progress import count_completed, span_of
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
-from bkctl.source.plan.damaged_store import (
-    SUFFIX,
-    find_corruption_losses,
-    has_unreadable_keys,
-    lost_settings,
-)
+from bkctl.source.plan.build_plan import CheckedPlan
 from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.open_stores import RenewableStores, open_request
-from bkctl.source.plan.renewal import despite_releases, have_released, require_gc_held
-from bkctl.source.plan.replan import build_plan_input, plan_and_check
-from bkctl.source.plan.schema_lookup import open_store_schemas
+from bkctl.source.plan.recovery_point import (
+    is_clock_behind,
+    is_complete_at_end_ts,
+    is_older_than_base,
+    with_store_states,
+)
 from bkctl.source.plan.tidb_safe_point import fallback_safe_point
-from bkctl.source.scan import run_plan
+from bkctl.source.scan.omission import has_unreadable_keys
+from bkctl.source.scan.run import scan_plan
+from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+
+SUFFIX = "-partial"
+"""The name suffix of a backup from which keys are missing because of corruption."""
 
 _CLOCK_IS_BEHIND = (
     "the store has writes that are later than this machine's current time, so one of the clocks "
@@ -131,46 +124,27 @@ def take_backup(
     if executor is None:
         with backup_workers(request.jobs) as own:
             return take_backup(request, listener, is_cancelled, own, notify)
-    attempt = partial(_take_backup, request, listener, is_cancelled, executor, notify)
-    # Once the name is reserved, `run_plan` handles a release and the loss of a reader itself.
-    return despite_releases(
-        lambda is_renewed: despite_lost_readers(partial(attempt, is_renewed=is_renewed), notify),
-        notify,
-    )
-
-
-def _take_backup(
-    request: BackupRequest,
-    listener: Listener,
-    is_cancelled: Callable[[], bool],
-    executor: Executor,
-    notify: Callable[[str], None],
-    *,
-    is_renewed: bool,
-) -> Report:
-    notes = PaceNotes()
-    context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
-    started_at = time.time()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
-    with (
-        RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
-        _open_repository(request, opened.stores, context) as (storage, lock),
-    ):
-        # The wait for the repository lock can be long.
-        is_renewed |= have_released(opened.stores) and opened.renew()
-        ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
-        requested_scope = _with_named_keys(request, opened, store_id, context)
-        scope = requested_scope.checked_of(ident.api_version, opened.stores.path)
-        found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
+    notes = PaceNotes()
+    context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
+    with opened_stores(request, context, partial(_take_backup, request, notes)) as report:
+        return report
+
+
+def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) -> Report:
+    context, notify = source.context, source.context.notify
+    with _open_repository(request, source) as (storage, lock):
+        source.refresh()  # The wait for the repository lock can be long.
+        requested_scope = _with_named_keys(request, source)
+        scope = requested_scope.checked_of(source.stores.ident.api_version, source.stores.path)
+        found = source.check(scope)
         # Inspect the final store snapshot, so that the findings apply to the data that is read.
-        job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
-        if is_renewed:
-            require_gc_held(job, job.stores, is_claimed=False)
+        job = _prepare_job(request, scope, source, storage)
         if request.tables is not None:
-            job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
-        found, lost = find_corruption_losses(job, found)
-        read = plan_reads(job, found, executor.find_changes, lost)
+            job = structs.replace(job, scope=_limit_scope_to_tables(job, source, found))
+        read = source.plan(job, found)
+        job = structs.replace(job, has_schemas=find_schemas(job, read))
         if read.lost or read.uncertain or job.name.endswith(SUFFIX):
             job = _as_partial(job)
         if read.cover.uncovered and not request.allow_gaps:
@@ -179,7 +153,8 @@ def _take_backup(
             notify(_describe_refused_ranges(read))
         for warning in describe_store_problems(job):
             notify(warning)
-        read, claimed = _claim(job, with_store_states(job, read), notify)
+        read = with_store_states(job, read)
+        job, claimed = _claim(job, read, notify)
         result = run_plan(job, read, claimed, context)
         if has_unreadable_keys(job, result):
             abandoned, was_resumed = claimed.backup_dir, job.resumes
@@ -188,7 +163,7 @@ def _take_backup(
                 f"some keys cannot be read ({result.failures[0].message}), so the backup starts "
                 f"again without them, as {job.name}"
             )
-            read, claimed = _claim(job, read, notify)
+            job, claimed = _claim(job, read, notify)
             if was_resumed:  # An earlier run may have saved keys that are now unreadable.
                 notify(
                     f"the incomplete backup {abandoned.name} is kept, and can still be resumed; "
@@ -210,6 +185,14 @@ def _take_backup(
         return _publish(job, read, claimed, result, report, lock, notify)
 
 
+def run_plan(job: Job, read: ReadPlan, claimed: Claimed, context: RunContext) -> RunResult:
+    """Back up the planned ranges that have no checkpoint, and let the workers exit."""
+    result = scan_plan(job, read, job.output, claimed.spans(job.scope.has_plain_keys), context)
+    if not has_unreadable_keys(job, result):  # Otherwise the backup starts again as partial.
+        context.executor.dismiss()
+    return result
+
+
 def _as_partial(job: Job) -> Job:
     """Return the job under the name of a partial backup, from which keys may be omitted."""
     name = job.name.removesuffix(SUFFIX) + SUFFIX
@@ -229,21 +212,11 @@ def _describe_refused_ranges(read: ReadPlan) -> str:
     )
 
 
-def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
+def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) -> Scope:
     """Return the backup's time and key range, narrowed to the tables that `--filter` selects."""
     request = job.request
     assert request.tables is not None
-    with open_store_schemas(
-        job.stores,
-        found.regions,
-        job.scope.end_ts,
-        context.executor,
-        work_dir=request.source.work_dir,
-        resolves_locks=request.resolve_locks,
-        is_cancelled=context.is_cancelled,
-        request=request,
-        notify=context.notify,
-    ) as schemas:
+    with source.schemas(found, job.scope.end_ts) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
     # Narrow the key range too, so that this is not mistaken for a backup of all keys.
     window = keys.ranges[0].start_key, keys.ranges[-1].end_key
@@ -252,9 +225,9 @@ def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) ->
 
 @contextlib.contextmanager
 def _open_repository(
-    request: BackupRequest, stores: Stores, context: RunContext
+    request: BackupRequest, source: StoreSource
 ) -> Iterator[tuple[Storage, RepositoryLock]]:
-    of = of_store(stores.ident.cluster_id, _store_id(request, stores))
+    context, of = source.context, of_store(source.stores.ident.cluster_id, source.store_id)
     with (
         counted_storage(request.storage, context.listener.storage_used) as storage,
         repository_lock(
@@ -269,23 +242,14 @@ def _open_repository(
         yield storage, lock
 
 
-def _store_id(request: BackupRequest, stores: Stores) -> int:
-    return stores.ident.store_id if request.store_id is None else request.store_id
-
-
 def _prepare_job(
-    request: BackupRequest,
-    scope: Scope,
-    stores: Stores,
-    storage: Storage,
-    started_at: float,
-    notify: Callable[[str], None],
+    request: BackupRequest, scope: Scope, source: StoreSource, storage: Storage
 ) -> Job:
     """Determine a backup's base backup, time range and name, and return them as a Job.
 
     If requested, also set a service GC safe point.
     """
-    store_id = _store_id(request, stores)
+    stores, store_id, notify = source.stores, source.store_id, source.context.notify
     subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
     if is_older_than_base(stores, base):
@@ -321,14 +285,14 @@ def _prepare_job(
         )
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
-        request,
-        scope,
-        stores,
-        store_id,
-        storage,
-        name,
-        base,
-        started_at,
+        request=request,
+        scope=scope,
+        stores=stores,
+        store_id=store_id,
+        storage=storage,
+        name=name,
+        base=base,
+        start_time=source.start_time,
         resumes=resumes,
         reads_all=request.read_all,
         knows_gc=any((request.gc_safe_point, request.gc_hold, stored_point)),
@@ -432,27 +396,27 @@ def protect_from_gc(
     return ""
 
 
-def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[ReadPlan, Claimed]:
+def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Job, Claimed]:
     """Reserve the name of a new backup, or reopen the incomplete backup that is being resumed.
 
-    Return the read plan, and the reserved backup directory with its reusable checkpoints. A resumed
+    Return the job, and the reserved backup directory with its reusable checkpoints. A resumed
     backup splits its files by table only if the original run did.
     """
     request = job.request
     backup_dir = BackupDir(job.storage, job.name)
     if job.resumes:
-        read = structs.replace(read, has_schemas=was_started_by_table(backup_dir, request.schemas))
+        job = structs.replace(job, has_schemas=was_started_by_table(backup_dir, request.schemas))
     settings = build_resume_settings(
         request, job.scope, job.stores.ident.cluster_id, job.store_id, job.base.name
     )
-    if read.has_schemas:
+    if job.has_schemas:
         settings[BY_TABLE] = True
     if read.lost or read.uncertain:
         settings |= lost_settings((*read.lost, *read.uncertain))
     if not job.resumes:
         lineages = capture_lineages(job)
         backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
-        return read, Claimed(backup_dir, [], lineages)
+        return job, Claimed(backup_dir, [], lineages)
     check_same_settings(backup_dir, settings)
     was_reverted = was_any_store_reverted(backup_dir.read_claim(), job.stores)
     if was_reverted:
@@ -469,7 +433,7 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
         replica_statuses=job.stores.replica_statuses,
         written_at=max(source.written_at for source in job.stores.sources),
     )
-    return read, Claimed(backup_dir, finished, () if finished else capture_lineages(job))
+    return job, Claimed(backup_dir, finished, () if finished else capture_lineages(job))
 
 
 def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
@@ -515,7 +479,7 @@ def _publish(
         claimed.backup_dir.write_report(report)
         return report
     meta, request = make_meta(job, result, is_partial=is_partial), job.request
-    if read.has_schemas and not job.storage.discards:
+    if job.has_schemas and not job.storage.discards:
         meta, notes = with_schemas(
             claimed.backup_dir,
             meta,
@@ -537,9 +501,7 @@ def _publish(
     return report
 
 
-def _with_named_keys(
-    request: BackupRequest, opened: RenewableStores, store_id: int, context: RunContext
-) -> Scope:
+def _with_named_keys(request: BackupRequest, source: StoreSource) -> Scope:
     """Return the backup's scope, after converting table names in its start and end keys to real
     keys.
 
@@ -547,18 +509,6 @@ def _with_named_keys(
     """
     if request.read_window is None:
         return request.scope
-    scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
-    found = plan_and_check(opened, build_plan_input(request, scope, store_id, context.is_cancelled))
-    with open_store_schemas(
-        opened.stores,
-        found.regions,
-        scope.end_ts,
-        context.executor,
-        work_dir=request.source.work_dir,
-        resolves_locks=request.resolve_locks,
-        is_cancelled=context.is_cancelled,
-        request=request,
-        notify=context.notify,
-    ) as schemas:
+    with source.schemas(source.check_schemas(), request.scope.end_ts) as schemas:
         start, end = request.read_window(schemas)
     return structs.replace(request.scope, start_key=start, end_key=end)

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.cluster.stores import Stores
 from bkctl.errors import (
     AccessError,
@@ -25,7 +26,6 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.local_executor import LocalExecutor, range_workers
 from bkctl.source.dispatch.lock_retry import LOCKED
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.tidb_safe_point import latest_pairs
 from bkctl.source.worker.messages import RangeFailed, RangesEnded

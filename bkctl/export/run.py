@@ -22,6 +22,7 @@ from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.report import ExportReport, LeftOutTable, TableCounts
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable, ExportedTables
+from bkctl.export.output.check_destination import split_destination
 from bkctl.export.output.destination import Destination, Wide
 from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.export.sources.source import Contents
@@ -35,7 +36,9 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
-from bkctl.source.model.context import Claimed, RunContext
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import finished_span
 from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
@@ -48,23 +51,11 @@ _DAMAGED_FILE = f"{DAMAGED}.txt"
 _LEFT_OUT_FILE = "left-out-tables.txt"
 
 
-class _PersistentExecutor(LocalExecutor):
-    """An executor whose worker processes stay alive after all key ranges have been exported.
-
-    They are needed again if a table has to be re-exported with more permissive Parquet types.
-    """
-
-    def dismiss(self) -> None:
-        """Keep the worker processes running instead of stopping them, so that
-        they can be reused.
-        """
-
-
 @contextlib.contextmanager
 def export_workers(count: int) -> Iterator[LocalExecutor]:
     """Start `count` export workers immediately, and stop them when the block ends."""
     with started_pool(count, run_range_job, "bkctl.export.output.row_files") as pool:
-        yield _PersistentExecutor(pool, count)
+        yield LocalExecutor(pool, count)
 
 
 def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
@@ -192,8 +183,7 @@ class _ExportRun:
             stems = {tables[each].stem for each in found if each in tables}
             self._destination.remove(file.name for file in files if file.cf in stems)
             result, files = self._run_once(executor, wide, notify)
-        if isinstance(executor, _PersistentExecutor):
-            executor.pool.dismiss()
+        executor.dismiss()
         return result, files
 
     def _run_once(
@@ -218,11 +208,17 @@ class _ExportRun:
             def specify(task: BackupTask) -> BackupTask:
                 return _task(task, request, folder / "tables.json", _next_number(files))
 
+            destination, spec = self._destination, split_destination(request.to)[0]
             result = contents.run(
-                self._destination.storage,
-                Claimed(self._destination.backup_dir, finished),
+                Output(
+                    destination.storage,
+                    spec,
+                    destination.name,
+                    rate_limit=request.rate_limit,
+                    specify=specify,
+                ),
+                [finished_span(record, contents.has_plain_keys) for record in finished],
                 RunContext(executor, self._listener, self._is_cancelled, notify),
-                specify,
             )
         return result, [*files, *result.files]
 

@@ -85,6 +85,7 @@ class JobLost(Struct, frozen=True):
     - `reason`: a message that says how the worker died.
     - `again`: how much of the task may be retried.
     - `is_crash`: whether native code crashed, which suggests that it read a corrupt file.
+    - `is_host_lost`: whether the worker's machine is gone, and the run can go on without it.
     """
 
     worker: int
@@ -92,6 +93,7 @@ class JobLost(Struct, frozen=True):
     reason: str
     again: Again = Again.UNBEGUN
     is_crash: bool = False
+    is_host_lost: bool = False
 
 
 PoolEvent = Emitted | JobDone | JobLost

@@ -15,8 +15,8 @@ import uuid
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from bkctl.backup.incremental.base_selection import check_gc_safe_point
-from bkctl.errors import ClusterError, UsageError
+from bkctl.codec.tso import format_ts
+from bkctl.errors import ClusterError, GcPassedError, UsageError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -33,6 +33,23 @@ _MARGIN_SECONDS = 2.0
 _CANNOT_SET_SAFE_POINT_WARNING = (
     "cannot set a service GC safe point, so GC may remove versions that the next backup needs"
 )
+
+
+def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
+    """Raise UsageError if GC may have removed versions that the backup needs."""
+    safe_point_text = f"{safe_point} ({format_ts(safe_point)})"
+    if start_ts and safe_point > start_ts:
+        raise UsageError(
+            f"the GC safe point {safe_point_text} is later than the start timestamp {start_ts} "
+            f"({format_ts(start_ts)}), so GC may have removed deletes since then, and there is no "
+            "base backup to compare with. Take a full backup (--start-ts 0)"
+        )
+    if safe_point > end_ts:
+        raise GcPassedError(
+            f"the GC safe point {safe_point_text} is later than --end-ts {end_ts} "
+            f"({format_ts(end_ts)}), so GC may have removed versions that the backup needs. "
+            "Specify a later --end-ts"
+        )
 
 
 class GcHold:

@@ -16,7 +16,7 @@ from bkctl.regions import pd
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.source.plan import replan
-from bkctl.source.scan import pieces_of
+from bkctl.source.scan.rescan import pieces_of
 from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_replica_selection import BEHIND, VOTERS, left_of, region_of

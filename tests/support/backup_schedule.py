@@ -8,7 +8,6 @@ from typing import Any
 
 from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
 
-from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
@@ -16,6 +15,7 @@ from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import decode_ts, versioned_key
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.read.chain_reader import open_chain
+from bkctl.source.model.base import Base
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import FAMILIES, TikvStore
 from tests.support.backup_model import parse_version

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.process.events import DoneRange, JobRange, OperationCounts
 from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap, whole_key_space
@@ -16,7 +17,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.model.request import BackupRequest, RegionMapLoader
+from bkctl.source.model.request import RegionMapLoader
 from bkctl.source.model.scope import Scope
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, file_message
@@ -31,6 +31,7 @@ from bkctl.repository.backupmeta.table_meta import (
     TableNotes,
 )
 from bkctl.repository.read.backup_reader import BackupSnapshot
+from bkctl.source.plan.build_plan import may_have_schemas
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore
@@ -40,9 +41,40 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
 
 if TYPE_CHECKING:
+    from bkctl.backup.job import Job
     from bkctl.codec.cipher import Cipher
+    from bkctl.source.model.context import ReadPlan
 
 _MAX_LISTED = 5
+
+
+def find_schemas(job: Job, read: ReadPlan) -> bool:
+    """Return whether the backup will include table schemas for br.
+
+    This requires a full backup of all TiDB meta keys. Raise UsageError if `--schemas` was specified
+    but this is not possible.
+    """
+    request, scope = job.request, job.scope
+    # Table names and definitions would be stored in plaintext next to the encrypted data.
+    if request.schemas is False or (request.schemas is None and request.cipher):
+        return False
+    if request.storage.is_archive:
+        if request.schemas:
+            raise UsageError(
+                "cannot use --schemas with an archive storage-class: bkctl must read the table "
+                "schemas back from the backup's files, and archived files cannot be read "
+                "immediately; remove --schemas or the storage-class"
+            )
+        return False
+    files = (file for each in read.reads for file in each.files)
+    is_for = is_for_tables(scope.kind, scope.api_version, read.cover.covered)
+    found = is_for and may_have_schemas(files)
+    if request.schemas and not found:
+        raise UsageError(
+            "cannot use --schemas: it requires a full backup that contains TiDB's meta keys (all "
+            "keys with the prefix 'm'), and this backup does not; remove --schemas"
+        )
+    return found
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:

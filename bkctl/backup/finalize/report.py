@@ -11,9 +11,10 @@ from msgspec import structs
 
 from bkctl import __version__
 from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
-from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
+from bkctl.backup.job import Job
+from bkctl.backup.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
@@ -30,10 +31,10 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.model.context import Job, ReadPlan
+from bkctl.source.model.context import ReadPlan
 from bkctl.source.model.key_coverage import disjoint_lost_keys, without
 from bkctl.source.model.range_progress import find_containing_range, span_of
-from bkctl.source.model.request import BackupRequest
+from bkctl.source.plan.recovery_point import with_recovery_points
 from bkctl.store.open_store import Source
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")

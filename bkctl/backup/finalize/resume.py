@@ -20,20 +20,21 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.incremental.timestamp_eligibility import was_replaced_with_older_copy
+from bkctl.backup.request import BackupRequest
 from bkctl.codec.json_struct import decode
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, keep_checkpoints, read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
 from bkctl.source.model.range_progress import Span, covers, finished_span
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
+from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.open_store import Source
 
@@ -115,6 +116,15 @@ def build_resume_settings(
         **request.compared,
         **cipher_settings(request.cipher),
     }
+
+
+def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
+    """Return a backup setting that holds a digest of the keys omitted because of corruption.
+
+    A backup can be resumed only with the same settings. This setting therefore prevents resuming if
+    the set of unreadable keys has changed.
+    """
+    return {"skip-damaged (a hash of the lost keys)": digest_of_keys(lost)}
 
 
 def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -> None:

@@ -13,10 +13,8 @@ from msgspec import Struct, structs
 
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
-from bkctl.errors import GcPassedError, UsageError
-from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
-from bkctl.repository.backup_dir.report import StoreLineage
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeyRange, KeySet
+from bkctl.errors import UsageError
+from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
     ChainLink,
@@ -25,6 +23,7 @@ from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.source.model.base import Base
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
@@ -50,46 +49,6 @@ class BackupIdentity(Struct, frozen=True):
     def has_plain_keys(self) -> bool:
         """Whether keys are stored unencoded and without timestamps."""
         return has_plain_keys(self.mode == "raw", self.api_version)
-
-
-class Base(Struct, frozen=True):
-    """The earlier backup (the base) that an incremental backup continues from.
-
-    - `start_ts`: the base's end timestamp, at which the new backup starts.
-    - `name`: the base's name, or empty if there is no base.
-    - `note`: an explanation of the choice, for the user.
-    - `eligible_keys`: the keys whose changes can be found by commit timestamp. All other keys
-      must be compared with the base, and `comparison_reason` says why.
-    - `covered_keys`: the user keys that the base contains.
-    - `through`: for those keys, the timestamps up to which the base has no missing writes.
-    - `chain`: the names of the base and of the backups that it depends on.
-    - `sums`: digests of the data in the base's key ranges.
-    - `contents`: the corresponding digests for RawKV data without timestamps.
-    - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
-    - `sha256`: the hash of the base's backupmeta.
-    """
-
-    start_ts: int
-    name: str
-    note: str
-    eligible_keys: KeySet = ALL_KEYS
-    covered_keys: KeySet = ALL_KEYS
-    through: RecoveryPoints = NOT_COMPLETE
-    chain: tuple[str, ...] = ()
-    lineages: tuple[StoreLineage, ...] = ()
-    sums: tuple[Content, ...] = ()
-    comparison_reason: str = ""
-    contents: tuple[Content, ...] = ()
-    reached: int = 0
-    sha256: bytes = b""
-
-    @property
-    def unchecked(self) -> KeySet:
-        """The keys whose changes cannot be checked by comparing them with a base backup.
-
-        These are all keys if there is no base backup, and no keys otherwise.
-        """
-        return NO_KEYS if self.name else ALL_KEYS
 
 
 def find_base(
@@ -341,23 +300,6 @@ def _read_catalog(storage: Storage) -> Catalog:
 
 def _start_order(backup: BackupSummary) -> tuple[str, str]:
     return backup.claim.started_at if backup.claim else "", backup.name
-
-
-def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
-    """Raise UsageError if GC may have removed versions that the backup needs."""
-    safe_point_text = f"{safe_point} ({format_ts(safe_point)})"
-    if start_ts and safe_point > start_ts:
-        raise UsageError(
-            f"the GC safe point {safe_point_text} is later than the start timestamp {start_ts} "
-            f"({format_ts(start_ts)}), so GC may have removed deletes since then, and there is no "
-            "base backup to compare with. Take a full backup (--start-ts 0)"
-        )
-    if safe_point > end_ts:
-        raise GcPassedError(
-            f"the GC safe point {safe_point_text} is later than --end-ts {end_ts} "
-            f"({format_ts(end_ts)}), so GC may have removed versions that the backup needs. "
-            "Specify a later --end-ts"
-        )
 
 
 def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:

@@ -11,21 +11,12 @@ records. See `bkctl.repository.catalog.chain_coverage`.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from operator import attrgetter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from bkctl.codec.memcomparable import encode
-from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import LoadedChain
-from bkctl.source.dispatch.coalesce_ranges import JoinedRange
-
-if TYPE_CHECKING:
-    pass
 
 
 def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
@@ -44,48 +35,7 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
             if digest and own == (keys,):
                 found.append(Content(keys, digest))
     found += (Content(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges)
-    return tuple(sorted(found, key=_start_key))
-
-
-def cut_by_contents(
-    ranges: Iterable[BackupRange], contents: Sequence[Content]
-) -> Iterator[BackupRange]:
-    """Split and merge key ranges to match those for which the base backup has digests.
-
-    Each matching range gets its digest from `contents`, so that it can be compared with the base
-    backup. The `ranges` must belong to one store snapshot. Both arguments must be in key order.
-    """
-    for run in _group_adjacent(ranges):
-        at: bytes | None = run[0].start_key
-        end = run[-1].end_key
-        for content in contents[bisect_left(contents, run[0].start_key, key=_start_key) :]:
-            keys = content.keys
-            if end and (not keys.end_key or keys.end_key > end):
-                break
-            if at is not None and at < keys.start_key:
-                yield from _clip_ranges(run, at, keys.start_key)
-            members = tuple(_clip_ranges(run, keys.start_key, keys.end_key))
-            yield from _join_under_digest(members, content)
-            at = keys.end_key or None
-        if at is not None and not (end and at == end):
-            yield from _clip_ranges(run, at, end)
-
-
-def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Align the key ranges to back up with the ranges for which the base backup has digests.
-
-    A digest in `sums` can be compared only with a range that has exactly the same bounds, so ranges
-    are split or merged to fit. Ranges that will not be compared with the base backup stay as they
-    are. All `ranges` must belong to one store snapshot. Return all ranges in key order.
-    """
-    ranges = list(ranges)
-    encoded = [
-        replace(each, keys=KeyRange(_encoded(each.keys.start_key), _encoded(each.keys.end_key)))
-        for each in sums
-    ]
-    found = [brange for brange in ranges if not brange.is_compared]
-    found += cut_by_contents((brange for brange in ranges if brange.is_compared), encoded)
-    return sorted(found, key=attrgetter("start_key"))
+    return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
 
 def since_base(
@@ -105,69 +55,3 @@ def since_base(
         found += (replace(each, keys=keys, start_ts=start_ts) for keys in known.ranges)
         found += (replace(each, keys=keys) for keys in (KeySet((each.keys,)) - known).ranges)
     return tuple(sorted(found, key=lambda each: each.keys.start_key))
-
-
-def _encoded(raw_key: bytes) -> bytes:
-    return encode(raw_key) if raw_key else b""
-
-
-def _start_key(content: Content) -> bytes:
-    return content.keys.start_key
-
-
-def _group_adjacent(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]]:
-    """Yield groups of adjacent ranges."""
-    run: list[BackupRange] = []
-    for brange in ranges:
-        if run and run[-1].end_key != brange.start_key:
-            yield run
-            run = []
-        run.append(brange)
-    if run:
-        yield run
-
-
-def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[BackupRange]:
-    """Yield the adjacent key ranges in `run`, clipped to `[start, end)`.
-
-    An empty `end` means no upper bound.
-    """
-    first = bisect_left(run, start, key=lambda brange: brange.start_key)
-    if first == len(run) or run[first].start_key != start:
-        first -= 1
-    for brange in run[first:]:
-        if end and brange.start_key >= end:
-            return
-        is_cut = end and (not brange.end_key or brange.end_key > end)
-        yield replace(
-            brange,
-            start_key=max(start, brange.start_key),
-            end_key=end if is_cut else brange.end_key,
-        )
-
-
-def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
-    """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
-
-    The digest covers the keys of all `members` together. If the members are read at different Raft
-    log positions, or for a per-store backup, whose checkpoints must each lie within one Region,
-    they cannot be merged and are returned unchanged.
-    """
-    first = members[0]
-    if len(members) == 1:
-        return (replace(first, content=content.digest),)
-    if len(first.as_of) > 1 or any(member.as_of != first.as_of for member in members):
-        return members
-    joined = JoinedRange(
-        first.region,
-        first.start_key,
-        members[-1].end_key,
-        first.is_raw,
-        takes_all=first.takes_all,
-        view=first.view,
-        as_of=first.as_of,
-        content=content.digest,
-        is_compared=first.is_compared,
-        members=members,
-    )
-    return (joined,)

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING
 from bkctl.errors import StorageError
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState
+from bkctl.source import stores
 from bkctl.storage.url import open_storage
 
 if TYPE_CHECKING:
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.backup.request import BackupRequest
 
 
 @contextlib.contextmanager
@@ -27,14 +28,10 @@ def holding_gc(request: BackupRequest, *, in_round: bool = False) -> Iterator[No
     Enter the block before any store is opened. `in_round` means that the backup may adopt the time
     range of a `--part` backup that another store has started.
     """
-    hold, scope = request.gc_hold, request.scope
-    if hold is None:
-        yield
-        return
-    with hold:
-        cluster_id = hold.reserve((scope.start_ts, scope.end_ts))
+    hold = request.gc_hold
+    with stores.holding_gc(request) as cluster_id:
         is_open = request.incremental or request.start_by_clock or request.resume_newest or in_round
-        if cluster_id and is_open:
+        if hold is not None and cluster_id and is_open:
             # The backup itself reports a repository that cannot be read.
             with contextlib.suppress(StorageError), open_storage(request.storage) as storage:
                 catalog = read_catalog(storage)

@@ -37,9 +37,9 @@ from bkctl.store.open_store import Source
 from bkctl.store.scan.decoded_blocks import KIND_BITS
 
 if TYPE_CHECKING:
-    from bkctl.backup.incremental.base_selection import Base
     from bkctl.cluster.stores import Stores
     from bkctl.codec.strings import U64
+    from bkctl.source.model.base import Base
     from bkctl.sst.read.batch_decoder import Columns
     from bkctl.store.format.manifest import LiveFile
     from bkctl.store.format.version_state import Lineage, Span

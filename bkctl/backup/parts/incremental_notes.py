@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bkctl.backup.incremental.base_selection import Base
 from bkctl.regions.plan import Plan
+from bkctl.source.model.base import Base
 
 
 def describe_incremental(plan: Plan, base: Base) -> tuple[str, ...]:

@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from bkctl.backup.job import Job
 from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.request import BackupRequest
 from bkctl.errors import CancelledError
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.source.dispatch.dispatcher import RunResult
@@ -15,9 +17,7 @@ from bkctl.source.dispatch.lock_retry import LOCKED, IsDue, Timeout, wait_for_lo
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.resolve_locks import end_locks
 from bkctl.source.dispatch.retry_gate import RetryGate
-from bkctl.source.model.context import Job
-from bkctl.source.model.request import BackupRequest
-from bkctl.source.plan.retries import cluster_asker, open_gate
+from bkctl.source.scan.remedies import cluster_asker, open_gate
 from bkctl.storage.url import open_storage
 
 _MOST_FREED = 5

@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct, structs
 
 from bkctl.backup.finalize.br_schemas import is_for_tables
-from bkctl.backup.finalize.recovery_point import with_recovery_points
-from bkctl.backup.finalize.settled_regions import running_quorums, settled_regions
+from bkctl.backup.job import Claimed, Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
@@ -31,7 +30,8 @@ from bkctl.backup.parts.remedies import host_options
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
-from bkctl.backup.pipeline import summarize_run
+from bkctl.backup.pipeline import run_plan, summarize_run
+from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.process.events import Listener
@@ -43,20 +43,20 @@ from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.lock_retry import Timeout
-from bkctl.source.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.source.model.range_progress import (
     span_of,
     subtract_spans,
 )
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import Regions, plan_regions, plan_store_reads
 from bkctl.source.plan.open_stores import open_request
-from bkctl.source.plan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
+from bkctl.source.plan.recovery_point import with_recovery_points
 from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
-from bkctl.source.scan import run_plan
+from bkctl.source.scan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
@@ -220,14 +220,16 @@ def _take(
                 )
             quorum = part.quorum
             job = Job(
-                request,
-                part.scope,
-                stores,
-                store_id,
-                storage,
-                parts_folder.name,
-                part.base,
-                started_at,
+                request=request,
+                scope=part.scope,
+                stores=stores,
+                store_id=store_id,
+                storage=storage,
+                name=parts_folder.name,
+                base=part.base,
+                start_time=started_at,
+                is_part=True,
+                has_schemas=_has_schemas(request, part.scope),
                 records=records_of(store_id),
                 fineness=attempt.fineness,
                 home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
@@ -379,7 +381,7 @@ def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
 
 def _plan_reads(job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
     """Decide how to read the key ranges `own`, which are this store's share of the backup."""
-    request, scope, chosen = job.request, job.scope, quorum.regions
+    scope, chosen = job.scope, quorum.regions
     replicas = chosen_notes(own, quorum.choices, quorum.states)
     planned = {brange.region.id for brange in own.ranges}
     minority = tuple(each for each in chosen.minority if each in planned)
@@ -387,11 +389,6 @@ def _plan_reads(job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
         own = since_base(own, job.base.covered_keys, job.base.unchecked, scope.has_plain_keys)
     own, reads = plan_store_reads(own, job)
     cover = _own_cover(own, scope)
-    # The TiDB meta keys may be backed up by another store.
-    asked = (CoveredKeys(scope.window, 0),)
-    api_version = scope.api_version
-    is_plain = request.schemas is not False and request.cipher is None
-    has_schemas = is_plain and is_for_tables(scope.kind, api_version, asked)
     return ReadPlan(
         own,
         reads,
@@ -399,8 +396,14 @@ def _plan_reads(job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
         replicas=replicas,
         notes=describe_incremental(own, job.base),
         minority=minority,
-        has_schemas=has_schemas,
     )
+
+
+def _has_schemas(request: BackupRequest, scope: Scope) -> bool:
+    # The TiDB meta keys may be backed up by another store.
+    asked = (CoveredKeys(scope.window, 0),)
+    is_plain = request.schemas is not False and request.cipher is None
+    return is_plain and is_for_tables(scope.kind, scope.api_version, asked)
 
 
 def _own_cover(plan: Plan, scope: Scope) -> Cover:

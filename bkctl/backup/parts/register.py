@@ -13,7 +13,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings, claim_info
-from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
@@ -24,6 +23,7 @@ from bkctl.backup.pipeline import (
     find_start,
     protect_from_gc,
 )
+from bkctl.backup.request import BackupRequest
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Candidate
@@ -32,7 +32,7 @@ from bkctl.errors import CorruptionError, GcPassedError, UsageError
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
-from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.base import Base
 from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent

@@ -11,8 +11,8 @@ from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:
     from bkctl.backup.parts.state import PartState
+    from bkctl.backup.request import BackupRequest
     from bkctl.source.dispatch.lock_retry import Timeout
-    from bkctl.source.model.request import BackupRequest
 
 _PLACE = "PATH"
 

@@ -25,6 +25,7 @@ from bkctl.backup.parts.register import CLOCK_SKEW_MS
 from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
 from bkctl.backup.parts.settings import find_round_settings
 from bkctl.backup.pipeline import build_backup_identity, find_start
+from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import (
     BkctlError,
@@ -37,7 +38,6 @@ from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.dispatch.lock_retry import Timeout, pause_for
-from bkctl.source.model.request import BackupRequest
 
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0

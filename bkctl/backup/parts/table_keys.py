@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.request import BackupRequest
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.model.range_progress import keys_span
-from bkctl.source.model.request import BackupRequest
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META, META_END
 

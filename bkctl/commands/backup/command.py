@@ -74,8 +74,8 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         naming_region_map(options.regions_from),
     ):
         from bkctl.backup.incremental.early_hold import holding_gc
+        from bkctl.backup.request import check_salvage
         from bkctl.commands.backup.run import Reporting, run_backup, run_part
-        from bkctl.source.plan.damaged_store import check_salvage
         from bkctl.storage.url import load_backend
 
         parts.check()

@@ -15,9 +15,9 @@ from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
+    from bkctl.backup.request import BackupRequest
     from bkctl.source.dask.cluster_file import ClusterStore
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import BackupRequest
     from bkctl.source.topology.executor import RemoteCluster
 
     RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"

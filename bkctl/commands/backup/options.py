@@ -39,8 +39,8 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.parsing.sizes_durations import duration
 
 if TYPE_CHECKING:
+    from bkctl.backup.request import BackupRequest
     from bkctl.commands.backup.executors import RemoteStoreSet
-    from bkctl.source.model.request import BackupRequest
     from bkctl.store.open_store import SourceOptions
 
 
@@ -241,9 +241,9 @@ class BackupOptions(OptionGroup, frozen=True):
 
         With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
         """
+        from bkctl.backup.request import BackupRequest
         from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
         from bkctl.source.dispatch.resolve_locks import OnlineCluster
-        from bkctl.source.model.request import BackupRequest
         from bkctl.source.model.scope import Scope
 
         window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
@@ -30,6 +31,7 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.store.datadir.store_ident import API_V1
@@ -39,16 +41,15 @@ from bkctl.ui.terminal.output import OutputRows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     from bkctl import security
+    from bkctl.backup.request import WindowReader
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import WindowReader
     from bkctl.source.plan.build_plan import Regions
     from bkctl.store.open_store import SourceOptions
     from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -171,9 +172,16 @@ def ranges(
             own = scope.of_version(version)
             plan_output = _make_plan(choice, opened, store_id, own, pd, secured)
             if opened is not None and not raw.raw and (choose or not (output.json or csv)):
-                plan_output = _with_tables(
-                    plan_output, opened.stores, window.end, choose, opening[0].work_dir, executor
+                request = SourceRequest(
+                    source=opening[0],
+                    others=tuple(opening[1:]),
+                    load_regions=region_map_loader(choice, store_id, pd, secured),
+                    scope=own,
+                    store_id=store_id,
+                    chooses=choice == "store",
+                    allow_minority=access.allow_minority,
                 )
+                plan_output = _with_tables(plan_output, request, opened.stores, choose, executor)
             if opened is not None and window.start and not raw.raw and not read_all:
                 from bkctl.source.plan.build_plan import plan_changes
 
@@ -305,10 +313,9 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
 
 def _with_tables(
     plan_output: _PlanOutput,
+    request: SourceRequest,
     stores: Stores,
-    end_ts: int,
     choose: Choose | None,
-    work_dir: Path | None,
     remote: Executor | None,
 ) -> _PlanOutput:
     """Read the TiDB table schemas from the stores, so that `bkctl ranges` can print table names.
@@ -321,16 +328,25 @@ def _with_tables(
 
     if choose is None and not may_have_schemas_in(stores):
         return plan_output
+    from bkctl.process.events import Listener
     from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.model.context import Reading, RunContext
     from bkctl.source.model.key_coverage import limited_to
-    from bkctl.source.plan.schema_lookup import open_store_schemas
+    from bkctl.source.schema_lookup import open_store_schemas
     from bkctl.tidb.schema.table_names import TableNames
 
+    job = Reading(
+        request=request,
+        scope=request.scope,
+        stores=stores,
+        store_id=request.store_id or stores.ident.store_id,
+        start_time=time.time(),
+    )
     try:
         with (
             backup_workers(1) if remote is None else contextlib.nullcontext(remote) as workers,
             open_store_schemas(
-                stores, plan_output.regions, end_ts, workers, work_dir=work_dir
+                job, plan_output.regions, RunContext(workers, Listener(), lambda: False)
             ) as schemas,
         ):
             naming.use(TableNames.of(schemas.all_tables()))

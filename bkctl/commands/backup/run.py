@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from bkctl.backup.finalize.report import failed_report
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.backup.seal import exit_code_of_seal, report_outcome
@@ -24,7 +25,6 @@ from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.lock_retry import Timeout
-from bkctl.source.model.request import BackupRequest
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.summary import print_figures, print_outcome
 from bkctl.ui.terminal import log

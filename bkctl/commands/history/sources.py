@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.repository.log.backup import LogBackup
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
 
 # TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
 _LONGEST_TRANSACTION = compose(24 * 3600 * 1000)
@@ -171,12 +171,11 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
     return structs.replace(sources, db=None) if storage else sources
 
 
-def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest:
-    """Return the settings for opening the stores, which are read just as a backup reads them."""
+def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest:
+    """Return the settings for opening the stores."""
     from bkctl.source.dispatch.resolve_locks import OnlineCluster
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
-    from bkctl.storage.url import StorageSpec
 
     store_id = sources.backups.store_id
     first, *others = sources.access.openings(sources.db, store_id=store_id)
@@ -188,16 +187,14 @@ def _store_request(sources: HistorySources, end_ts: int | None) -> BackupRequest
         has_regions = sum(1 for _ in source.region_records())
         return region_map_loader("store" if has_regions else "none", store_id)(source)
 
-    return BackupRequest(
+    return SourceRequest(
         source=first,
         others=tuple(others),
         chooses=True,
         allow_minority=sources.access.allow_minority,
         load_regions=load_regions,
-        storage=StorageSpec("noop"),
         scope=Scope(0),
         store_id=store_id,
-        schemas=False,
         gc_safe_point=sources.gc_safe_point,
         cluster=None if sources.pd is None else OnlineCluster(sources.pd, sources.tls.make()),
     )

@@ -313,7 +313,7 @@ def export(
             paths = [*(db or ()), *(names or ())] if remote is None else remote.paths
             stores = stores_to_read(request, paths, at, access, raw, backups.store_id, destination)
             stores = with_running_cluster(stores, request, pd, tls.make())
-            contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
+            contents = open_store_contents(stores, request, executor, stop.is_asked)
         else:
             # A configured cluster may be the one that was lost.
             pd = None if value_origin(ctx, "pd") else pd

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.security import Tls
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import BackupRequest, RegionMapLoader
+    from bkctl.source.model.request import RegionMapLoader, SourceRequest
 
 
 @contextlib.contextmanager
@@ -133,17 +133,14 @@ def stores_to_read(
     raw: RawOfVersion,
     store_id: int | None,
     destination: Destination,
-) -> BackupRequest:
+) -> SourceRequest:
     """Return the settings with which `bkctl export --db` reads TiKV stores.
-
-    The result is a `BackupRequest`, because an export reads stores just as a backup does.
 
     - `paths`: the stores' data directories.
     - `at`: the TSO to read at. None means now, or with --resume, the interrupted export's TSO.
     """
     from bkctl.export.model.request import PIECE_SIZE
-    from bkctl.export.output.check_destination import split_destination
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.store.datadir.layout import is_in_use
 
@@ -154,27 +151,24 @@ def stores_to_read(
         check_clock(store.path for store in (first, *others))
         original_ts = destination.saved_settings().get("end_ts") if request.resume else None
         at = original_ts if isinstance(original_ts, int) else parse_timestamp("now")
-    return BackupRequest(
+    return SourceRequest(
         source=first,
         others=tuple(others),
         chooses=True,
         allow_minority=access.allow_minority,
         load_regions=_regions(store_id),
-        storage=split_destination(request.to)[0],
         scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
         store_id=store_id,
         jobs=request.jobs,
         piece_size=PIECE_SIZE,
         resolve_locks=not any(is_in_use(each.path) for each in (first, *others)) and not raw.raw,
-        schemas=False,
         allow_gaps=request.allow_gaps,
-        rate_limit=request.rate_limit,
     )
 
 
 def with_running_cluster(
-    stores: BackupRequest, request: ExportRequest, pd: str | None, tls: Tls | None
-) -> BackupRequest:
+    stores: SourceRequest, request: ExportRequest, pd: str | None, tls: Tls | None
+) -> SourceRequest:
     """Return the settings for reading stores, extended to use the PD of their cluster, if any.
 
     The cluster then resolves transaction locks, holds back GC during the export, and supplies the
@@ -217,28 +211,17 @@ def _regions(store_id: int | None) -> RegionMapLoader:
     return load
 
 
-@contextlib.contextmanager
 def open_store_contents(
-    stores: BackupRequest,
+    stores: SourceRequest,
     request: ExportRequest,
-    destination: Destination,
     executor: Executor,
-    is_cancelled: object,
-) -> Iterator[Contents]:
-    """Take snapshots of the TiKV stores and yield the data that the export will read from them.
-
-    The snapshots are released when the block ends.
-    """
+    is_cancelled: Callable[[], bool],
+) -> contextlib.AbstractContextManager[Contents]:
+    """Take snapshots of the TiKV stores, and keep them for the export until the block ends."""
     from bkctl.export.sources.from_stores import store_contents
+    from bkctl.process.events import Listener
+    from bkctl.source.model.context import RunContext
 
-    assert callable(is_cancelled)
-    with store_contents(
-        stores,
-        request,
-        destination.name,
-        destination.storage,
-        executor,
-        is_cancelled,
-        options.notify,
-    ) as contents:
-        yield contents
+    return store_contents(
+        stores, request, RunContext(executor, Listener(), is_cancelled, options.notify)
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
@@ -15,9 +15,9 @@ from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
-from bkctl.export.output.check_destination import check_apart_from_backups, split_destination
+from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
-from bkctl.export.sources.source import Specify, tables_to_export
+from bkctl.export.sources.source import tables_to_export
 from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
@@ -32,11 +32,10 @@ from bkctl.repository.read.repaired_chain import Repairs
 from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.split_ranges import Sizes, balance
-from bkctl.source.model.context import Claimed, RunContext
-from bkctl.source.model.range_progress import subtract_spans
-from bkctl.source.scan import staging_folder
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import Span, subtract_spans
 from bkctl.sst.write.writer import Compression
-from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -142,16 +141,14 @@ class ChainContents:
     def size_of(self, brange: BackupRange) -> int:
         return self._sizes.of(brange)
 
-    def run(
-        self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
-    ) -> RunResult:
-        executor, name = context.executor, claimed.backup_dir.name
-        remaining = list(subtract_spans(self.ranges, claimed.spans(self.has_plain_keys)))
+    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
+        executor, name = context.executor, output.name
+        remaining = list(subtract_spans(self.ranges, finished))
         ranges = balance(remaining, self._files, self._request.jobs, PIECE_SIZE)
-        with staging_folder(storage, name, self._request.work_dir) as staging:
-            to = split_destination(self._request.to)[0]
-            if self._request.rate_limit is not None:
-                limit = RateLimit(self._request.rate_limit, staging / "rate-limit")
+        with output.staging(self._request.work_dir) as staging:
+            to = output.spec
+            if output.rate_limit is not None:
+                limit = RateLimit(output.rate_limit, staging / "rate-limit")
                 to = replace(to, rate_limit=limit)
             task = ExportTask(
                 views=(),
@@ -175,7 +172,7 @@ class ChainContents:
                 shares = FairShares(ranges, executor, self.size_of)
                 run = BackupRun(
                     executor,
-                    specify(task),
+                    output.specify(task),
                     shares,
                     context.listener,
                     is_cancelled=context.is_cancelled,
@@ -183,7 +180,6 @@ class ChainContents:
                 return run.run()
             finally:
                 context.listener.finished()
-                executor.dismiss()
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """Yield a message for each table or key range to export that the backup chain is missing.

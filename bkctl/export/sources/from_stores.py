@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.recovery_point import with_store_states
-from bkctl.backup.incremental.base_selection import Base
-from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
 from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
@@ -20,32 +17,26 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
-from bkctl.export.sources.source import Specify, tables_to_export
+from bkctl.export.sources.source import tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
-from bkctl.source.dispatch.split_ranges import Sizes
-from bkctl.source.model.context import Claimed, Job, RunContext, StoreReads
+from bkctl.source.model.context import RunContext
 from bkctl.source.model.key_coverage import disjoint_lost_keys
-from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import Span
+from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import Regions, may_have_schemas_in, plan_reads
-from bkctl.source.plan.damaged_store import digest_of_keys, find_corruption_losses
+from bkctl.source.plan.build_plan import Regions, may_have_schemas_in
+from bkctl.source.plan.damaged_store import digest_of_keys
+from bkctl.source.plan.estimates import Estimates
 from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.open_stores import RenewableStores, open_request
-from bkctl.source.plan.renewal import despite_releases, require_gc_held
-from bkctl.source.plan.replan import build_plan_input, plan_and_check
-from bkctl.source.plan.schema_lookup import open_store_schemas
+from bkctl.source.plan.recovery_point import with_store_states
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
-from bkctl.source.scan import run_plan
-from bkctl.storage.base import Storage
+from bkctl.source.scan.run import scan_plan
+from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
-from bkctl.store.db.database import Database
-from bkctl.store.db.open_database import open_database
-from bkctl.store.scan.table_cache import Tables
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
@@ -53,7 +44,6 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
 _RAW_KEYS_END = DATA_PREFIX + b"s"
-_LARGE, _SMALL = 64 << 20, 256 << 10
 
 
 class StoreContents:
@@ -61,46 +51,21 @@ class StoreContents:
 
     backups: tuple[str, ...] = ()
 
-    def __init__(
-        self,
-        request: BackupRequest,
-        export: ExportRequest,
-        opened: RenewableStores,
-        executor: Executor,
-        name: str,
-        storage: Storage,
-        is_cancelled: Callable[[], bool],
-        *,
-        is_renewed: bool = False,
-    ) -> None:
+    def __init__(self, export: ExportRequest, source: StoreSource) -> None:
         """Select the tables and key ranges to export from the stores.
-
-        `is_renewed` means that earlier snapshots have released their files.
 
         Raise RangesFailedError if the stores are missing key ranges and gaps are not allowed.
         """
-        stores = opened.stores
-        store_id = stores.ident.store_id if request.store_id is None else request.store_id
+        request, stores = source.request, source.stores
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         try:
             check_has_versions(stores, scope)
             _hold_gc(request, stores)
         except GcPassedError as e:
-            request = accept_gc_passed(request, e)
-        found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
-        stores = opened.stores
-        peek = partial(
-            open_store_schemas,
-            stores,
-            found.regions,
-            scope.end_ts,
-            executor,
-            work_dir=request.source.work_dir,
-            resolves_locks=request.resolve_locks,
-            is_cancelled=is_cancelled,
-            request=request,
-        )
+            request = source.request = accept_gc_passed(request, e)
+        found = source.check(scope)
+        stores, peek = source.stores, partial(source.schemas, found, scope.end_ts)
         read_own = partial(_read_schemas, peek, stores, scope, export.tables)
         schemas = choose_schemas(export, read_own, stores.ident.cluster_id, scope.end_ts)
         if request.uncertain or any(_damaged_schemas(found.regions, stores, scope)):
@@ -116,12 +81,8 @@ class StoreContents:
         if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
-        job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
-        job = replace(job, may_omit=request.source.salvages)
-        if is_renewed:
-            require_gc_held(job, stores, is_claimed=False)
-        found, lost = find_corruption_losses(job, found)
-        read = plan_reads(job, found, executor.find_changes, lost)
+        job = replace(source.reading(scope), may_omit=request.source.salvages)
+        read = source.plan(job, found)
         self._planned_losses = self.lost = (
             *self._lost(read.lost),
             *self._lost(read.uncertain, "uncertain keys"),
@@ -150,15 +111,13 @@ class StoreContents:
         for each in self._estimates:
             each.close()
 
-    def run(
-        self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
-    ) -> RunResult:
+    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the unfinished key ranges from the stores.
 
         When exporting stopped stores as of the current time, raise BkctlError if they have commits
         that are later than this machine's clock.
         """
-        result = run_plan(self._job, self._read, claimed, context, specify)
+        result = scan_plan(self._job, self._read, output, finished, context)
         self.lost = (*self._planned_losses, *self._lost(result.lost))
         self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
@@ -172,7 +131,7 @@ class StoreContents:
             prefix = "" if table is None else f"table {table.shown_name}: "
             yield f"{prefix}{what} {KeySet((each.keys,))}: {each.reason}"
 
-    def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: BackupRequest) -> Iterator[str]:
+    def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: SourceRequest) -> Iterator[str]:
         """Yield a message for each table or key range to export that the stores are missing.
 
         Raise RangesFailedError instead, unless `--allow-gaps` is set.
@@ -229,13 +188,7 @@ def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator
 
 @contextlib.contextmanager
 def store_contents(
-    request: BackupRequest,
-    export: ExportRequest,
-    name: str,
-    storage: Storage,
-    executor: Executor,
-    is_cancelled: Callable[[], bool],
-    notify: Callable[[str], None],
+    request: SourceRequest, export: ExportRequest, context: RunContext
 ) -> Iterator[StoreContents]:
     """Open the TiKV stores named in `request`, and yield them as the source of an export.
 
@@ -245,29 +198,12 @@ def store_contents(
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
 
-    def plan(is_renewed: bool) -> tuple[StoreContents, contextlib.ExitStack]:
-        with contextlib.ExitStack() as stack:
-            reopen = partial(open_request, request, executor, is_cancelled, notify)
-            opened = stack.enter_context(RenewableStores(reopen))
-            contents = StoreContents(
-                request,
-                export,
-                opened,
-                executor,
-                name,
-                storage,
-                is_cancelled,
-                is_renewed=is_renewed,
-            )
-            stack.callback(contents.close)
-            return contents, stack.pop_all()
-
-    with holding_gc(request):
-        contents, held = despite_releases(
-            lambda is_renewed: despite_lost_readers(partial(plan, is_renewed), notify), notify
-        )
-        with held:
-            yield contents
+    with (
+        holding_gc(request),
+        opened_stores(request, context, partial(StoreContents, export)) as contents,
+        contextlib.closing(contents),
+    ):
+        yield contents
 
 
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
@@ -310,7 +246,7 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
         )
 
 
-def _hold_gc(request: BackupRequest, stores: Stores) -> None:
+def _hold_gc(request: SourceRequest, stores: Stores) -> None:
     """Keep GC from the export's timestamp, if there is a PD; raise GcPassedError if it is late."""
     if request.gc_hold is None:
         return
@@ -355,59 +291,3 @@ def check_clock(stores: Stores, end_ts: int, newest_ts: int) -> None:
             f"{commit_time}, which is ahead of this machine's clock. Export again to another --to "
             f"with --at {newest_ts}"
         )
-
-
-class Estimates:
-    """Estimates the sizes of a store's key ranges, opening files only when necessary.
-
-    A large range is estimated from the sizes of the SST files in it. A small range may share files
-    with other ranges, so its blocks are found through the SST indexes; if there are only a few, its
-    records are read.
-    """
-
-    def __init__(self, reads: StoreReads) -> None:
-        self._reads = reads
-        self._file_sizes = Sizes(reads.files, reads.blobs)
-        self._tables: Tables | None = None
-        self._database: Database | None = None
-
-    def of(self, brange: BackupRange) -> int:
-        """Return the approximate size of a key range in bytes."""
-        from_files = self._file_sizes.of(brange)
-        if from_files >= _LARGE or self._reads.view.place:
-            return from_files
-        lower, upper = brange.data_start_key, brange.data_end_key
-        found = sum(self._block_bytes(family, lower, upper) for family in ("write", "default"))
-        return self._record_bytes(lower, upper) if found < _SMALL else found
-
-    def close(self) -> None:
-        """Close the SST files and the database that were opened for estimates."""
-        for each in (self._tables, self._database):
-            if each is not None:
-                each.close()
-        self._tables = self._database = None
-
-    def _block_bytes(self, family: str, lower: bytes, upper: bytes) -> int:
-        """Return the total size of the SST blocks that may contain keys in `[lower, upper)`."""
-        if self._tables is None:
-            self._tables = Tables(self._reads.view.db_dir)
-        found = 0
-        for run in self._tables.runs(family, lower, upper):
-            for file in run.files:
-                if lower <= file.smallest_key and file.largest_key < upper:
-                    found += file.size
-                else:
-                    table = self._tables.open(file)
-                    found += table.stored_bytes(*table.blocks(lower, upper)) if len(table) else 0
-        return found
-
-    def _record_bytes(self, lower: bytes, upper: bytes) -> int:
-        """Scan `[lower, upper)`, and return the total size of its keys and values."""
-        if self._database is None:
-            self._database = open_database(self._reads.view.db_dir, self._reads.view.source)
-        found = 0
-        for family in ("write", "default"):
-            scan = self._database.scan_columns(family, lower, upper)
-            while (read := scan.take()) is not None:
-                found += sum(int(each.lengths.sum()) for each in read)
-        return found

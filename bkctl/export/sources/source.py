@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -20,13 +20,10 @@ from bkctl.export.model.tables import (
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.context import Claimed, RunContext
-from bkctl.source.worker.messages import BackupTask
-from bkctl.storage.base import Storage
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import Span
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
-
-Specify = Callable[[BackupTask], BackupTask]
-"""Converts a backup task into an export task."""
 
 
 class Contents(Protocol):
@@ -91,18 +88,8 @@ class Contents(Protocol):
     def size_of(self, brange: BackupRange) -> int:
         """Return the approximate size of a key range in the source, in bytes."""
 
-    def run(
-        self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
-    ) -> RunResult:
-        """Export the key ranges that are not done yet; return the written files and the failed
-        ranges.
-
-        Arguments:
-        - `storage`: the storage that holds the export directory.
-        - `claimed`: the export directory, and the key ranges that an interrupted run already wrote.
-        - `context`: the worker processes, and the callbacks for progress and cancellation.
-        - `specify`: a function that takes a worker task and returns it with the export options set.
-        """
+    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
+        """Export the key ranges that are not `finished`; return the files and the failed ranges."""
 
 
 def tables_to_export(

@@ -12,7 +12,6 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.backup.incremental.base_selection import Base
 from bkctl.cluster.regions import QUORUM_ADVICE
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, RangesFailedError, UsageError
@@ -26,13 +25,12 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.needed_files import UnfinishedRanges
-from bkctl.source.model.context import Job
-from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.context import Reading
+from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.build_plan import plan_changes, plan_reads
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.replan import build_plan_input, plan_and_check
 from bkctl.source.worker.key_routes import Routes
-from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
@@ -47,7 +45,7 @@ class StoreSnapshots:
     `readers` is for the owner, to count the scans that still use these snapshots.
     """
 
-    def __init__(self, request: BackupRequest, notify: Callable[[str], None]) -> None:
+    def __init__(self, request: SourceRequest, notify: Callable[[str], None]) -> None:
         """Open the stores for the time range of `request.scope`; raise as a backup does."""
         self._end_ts = request.scope.end_ts
         self.readers = 0
@@ -66,8 +64,13 @@ class StoreSnapshots:
             scope, store_id = replace(request.scope, start_ts=0), request.store_id or ident.store_id
             found = plan_and_check(opened, build_plan_input(request, scope, store_id))
             stores = self.stores = opened.stores
-            storage = stack.enter_context(open_storage(request.storage))
-            job = Job(request, scope, stores, store_id, storage, "", Base(0, "", ""), time.time())
+            job = Reading(
+                request=request,
+                scope=scope,
+                stores=stores,
+                store_id=store_id,
+                start_time=time.time(),
+            )
             read = self.plan = plan_reads(job, found)
             self._ranges = sorted(read.ranges, key=attrgetter("start_key"))
             usable = replace(read.plan, ranges=tuple(self._ranges))

@@ -23,10 +23,10 @@ from bkctl.mvcc.format.lock import BlockedError, BlockingLock
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.directory.manifest import RECORD_NAME
-from bkctl.source.model.request import BackupRequest
+from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.renewal import STALLED, Renewals
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.source.scan.renewal import STALLED, Renewals
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tikv.pd import PdClient
@@ -44,7 +44,7 @@ class StoreHistory:
 
     def __init__(
         self,
-        request: BackupRequest,
+        request: SourceRequest,
         pd: PdClient | None,
         notify: Callable[[str], None],
         *,
@@ -196,7 +196,7 @@ class StoreHistory:
 
 @contextlib.contextmanager
 def store_history(
-    request: BackupRequest, start_ts: int, end_ts: int | None, notify: Callable[[str], None]
+    request: SourceRequest, start_ts: int, end_ts: int | None, notify: Callable[[str], None]
 ) -> Iterator[StoreHistory]:
     """Yield the history in the stores of `request`, whose scope is ignored.
 

@@ -69,6 +69,7 @@ class DaskExecutor:
     """
 
     reaches_local_files = False
+    _can_leave_out = False
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
@@ -203,9 +204,6 @@ class DaskExecutor:
         sources = [own.first for own in self._readers]
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
         return task
-
-    def is_lost_host_failure(self, message: str) -> bool:
-        return False
 
     def open_stores(
         self,
@@ -356,7 +354,10 @@ class DaskExecutor:
             if not own.joining and now - own.without_agent_since >= self._grace:
                 why = self._no_worker_message(own)
                 while own.waiting:
-                    events.append(JobLost(0, own.waiting.popleft(), why, Again.NOTHING))
+                    job = own.waiting.popleft()
+                    events.append(
+                        JobLost(0, job, why, Again.NOTHING, is_host_lost=self._can_leave_out)
+                    )
 
     def _no_worker_message(self, own: Readers) -> str:
         todo = how_to_start(self._scheduler.address, own.store.id)

@@ -296,6 +296,8 @@ class BackupRun:
         message: str,
         raw_key: bytes | None = None,
         lock: BlockingLock | None = None,
+        *,
+        is_host_lost: bool = False,
     ) -> None:
         members = members_of(self._open.pop(number).backup_range)
         if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
@@ -312,7 +314,9 @@ class BackupRun:
         for backup_range in members:
             if self._needed is not None:
                 self._needed.end(backup_range)
-            self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key, lock))
+            self._result.failures.append(
+                RangeFailure(backup_range, kind, message, raw_key, lock, is_host_lost=is_host_lost)
+            )
             self._listener.range_failed(worker, backup_range, kind, message)
 
     def _handle_lost_job(self, lost: JobLost) -> None:
@@ -333,7 +337,9 @@ class BackupRun:
         for number in unfinished:
             may_retry = lost.again is Again.ALL or number not in in_progress
             if lost.again is Again.NOTHING:
-                self._fail(lost.worker, number, "other", lost.reason)
+                self._fail(
+                    lost.worker, number, "other", lost.reason, is_host_lost=lost.is_host_lost
+                )
             elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
                 self._fail(lost.worker, number, "other", f"the worker process died: {lost.reason}")
             else:

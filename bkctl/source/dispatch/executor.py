@@ -86,12 +86,6 @@ class Executor(Runner, Protocol):
     def share_file(self, path: Path) -> None:
         """Make a file of this machine available to the tasks that have its path in a field."""
 
-    def is_lost_host_failure(self, message: str) -> bool:
-        """Return whether a range failed with `message` because its store's host was lost.
-
-        If so, `open_stores` can open the remaining stores without that host.
-        """
-
     def open_stores(
         self,
         options: Sequence[SourceOptions],

@@ -86,9 +86,6 @@ class LocalExecutor:
     def share_file(self, path: Path) -> None:
         """Do nothing, because local workers can read the file where it is."""
 
-    def is_lost_host_failure(self, message: str) -> bool:
-        return False
-
     def open_stores(
         self,
         options: Sequence[SourceOptions],

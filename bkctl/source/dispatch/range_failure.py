@@ -15,6 +15,7 @@ class RangeFailure(Struct, frozen=True):
     - `raw_key`: the user key that caused the failure, or None if no single key is known.
     - `lock`: the transaction lock that the scan found, if that is the cause.
     - `is_held`: whether the cluster has said that a running transaction still blocks the range.
+    - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
     """
 
     backup_range: BackupRange
@@ -23,3 +24,4 @@ class RangeFailure(Struct, frozen=True):
     raw_key: bytes | None = None
     lock: BlockingLock | None = None
     is_held: bool = False
+    is_host_lost: bool = False

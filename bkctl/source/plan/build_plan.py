@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, structs
 
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
-from bkctl.source.model.context import Job, ReadPlan, StoreReads
+from bkctl.source.model.context import Reading, ReadPlan, StoreReads
 from bkctl.source.model.key_coverage import (
     compute_coverage,
     disjoint_lost_keys,
@@ -91,7 +91,7 @@ def plan_regions(
 
 
 def plan_reads(
-    job: Job,
+    job: Reading,
     found: CheckedPlan,
     find: FindChanges = find_changes_here,
     lost: Sequence[UncoveredKeys] = (),
@@ -148,10 +148,7 @@ def plan_reads(
     plan, reads = plan_store_reads(plan, job, find)
     cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
     cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
-    has_schemas = find_schemas(job, reads, cover.covered)
-    read = ReadPlan(
-        plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, lost_keys
-    )
+    read = ReadPlan(plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), lost_keys)
     return _with_damage(read, job, regions)
 
 
@@ -164,7 +161,7 @@ def _raw_keys(brange: BackupRange) -> KeyRange:
     return KeyRange(brange.raw_start_key, brange.raw_end_key)
 
 
-def _with_damage(read: ReadPlan, job: Job, regions: Regions) -> ReadPlan:
+def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
     """Return the plan with its uncertain keys, and with what was found in damaged stores."""
     uncertain = list(job.request.uncertain)
     if (found := regions.assignment) is not None:
@@ -205,39 +202,8 @@ def may_have_schemas_in(stores: Stores) -> bool:
     )
 
 
-def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[CoveredKeys]) -> bool:
-    """Return whether the backup will include table schemas for br.
-
-    This requires a full backup of all TiDB meta keys. Raise UsageError if `--schemas` was specified
-    but this is not possible.
-    """
-    from bkctl.backup.finalize.br_schemas import is_for_tables
-
-    request, scope = job.request, job.scope
-    # Table names and definitions would be stored in plaintext next to the encrypted data.
-    if request.schemas is False or (request.schemas is None and request.cipher):
-        return False
-    if request.storage.is_archive:
-        if request.schemas:
-            raise UsageError(
-                "cannot use --schemas with an archive storage-class: bkctl must read the table "
-                "schemas back from the backup's files, and archived files cannot be read "
-                "immediately; remove --schemas or the storage-class"
-            )
-        return False
-    files = (file for read in reads for file in read.files)
-    is_for = is_for_tables(scope.kind, scope.api_version, covered)
-    found = is_for and may_have_schemas(files)
-    if request.schemas and not found:
-        raise UsageError(
-            "cannot use --schemas: it requires a full backup that contains TiDB's meta keys (all "
-            "keys with the prefix 'm'), and this backup does not; remove --schemas"
-        )
-    return found
-
-
 def plan_store_reads(
-    plan: Plan, job: Job, find: FindChanges = find_changes_here
+    plan: Plan, job: Reading, find: FindChanges = find_changes_here
 ) -> tuple[Plan, tuple[StoreReads, ...]]:
     """Decide which SST files a backup must read from each store.
 

@@ -6,7 +6,7 @@ can therefore be missing, or have an older value, and all keys are uncertain.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
@@ -14,7 +14,9 @@ from bkctl.errors import GcPassedError
 from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
 
 if TYPE_CHECKING:
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
+
+_Request = TypeVar("_Request", bound="SourceRequest")
 
 _ALL_UNCERTAIN = UncoveredKeys(
     KeyRange(b"", b""),
@@ -23,7 +25,7 @@ _ALL_UNCERTAIN = UncoveredKeys(
 )
 
 
-def accept_gc_passed(request: BackupRequest, error: GcPassedError) -> BackupRequest:
+def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
     """Return `request` with all keys uncertain; without --skip-damaged, raise `error` instead."""
     if not request.source.salvages:
         raise GcPassedError(
@@ -33,6 +35,6 @@ def accept_gc_passed(request: BackupRequest, error: GcPassedError) -> BackupRequ
     return replace(request, uncertain=(*request.uncertain, _ALL_UNCERTAIN), gc_hold=None)
 
 
-def has_accepted_gc(request: BackupRequest) -> bool:
+def has_accepted_gc(request: SourceRequest) -> bool:
     """Return whether `request` already treats all keys as uncertain because of GC."""
     return _ALL_UNCERTAIN in request.uncertain

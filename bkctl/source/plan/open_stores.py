@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from bkctl.cluster.stores import Stores
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
 
 
 class RenewableStores:
@@ -58,7 +58,7 @@ class RenewableStores:
 
 
 def open_request(
-    request: BackupRequest,
+    request: SourceRequest,
     executor: Executor,
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
@@ -79,7 +79,7 @@ def open_request(
     return stores
 
 
-def can_repair(request: BackupRequest, executor: Executor) -> bool:
+def can_repair(request: SourceRequest, executor: Executor) -> bool:
     """Return whether opening the stores again in salvage mode may get around corruption."""
     # Imported late, because it loads NumPy.
     from bkctl.source.dispatch.local_executor import LocalExecutor
@@ -89,7 +89,7 @@ def can_repair(request: BackupRequest, executor: Executor) -> bool:
 
 
 def _open_or_repair(
-    request: BackupRequest, executor: Executor, is_cancelled: Callable[[], bool]
+    request: SourceRequest, executor: Executor, is_cancelled: Callable[[], bool]
 ) -> Stores:
     """Open the stores; if one of several cannot be read, open them again in salvage mode."""
     from bkctl.cluster.salvaged_stores import NoStoreError
@@ -139,7 +139,7 @@ def _has_store_files(path: Path) -> bool:
     )
 
 
-def _check(stores: Stores, request: BackupRequest, notify: Callable[[str], None]) -> None:
+def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]) -> None:
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
     for source in stores.sources:

@@ -23,7 +23,7 @@ from bkctl.source.plan.build_plan import CheckedPlan, Regions, find_refused, pla
 
 if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
-    from bkctl.source.model.request import BackupRequest, RegionMapLoader
+    from bkctl.source.model.request import RegionMapLoader, SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.source.plan.open_stores import RenewableStores
 
@@ -60,7 +60,7 @@ class PlanInput(Struct, frozen=True):
 
 
 def build_plan_input(
-    request: BackupRequest,
+    request: SourceRequest,
     scope: Scope,
     store_id: int,
     is_cancelled: Callable[[], bool] = lambda: False,

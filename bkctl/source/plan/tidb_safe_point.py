@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.incremental.base_selection import check_gc_safe_point
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_ts, encode_ts, split_versioned
 from bkctl.mvcc.format.write import DELETE, PUT, WriteRecord, parse_write
+from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.gc_passed import has_accepted_gc
 from bkctl.store.datadir.store_ident import API_V1
@@ -36,7 +36,7 @@ from bkctl.tidb.tablecodec import TablePart, table_prefix
 if TYPE_CHECKING:
     from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.stores import Stores
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
 _NAME = b"tikv_gc_safe_point"
@@ -81,7 +81,7 @@ def _may_have_safe_point(stores: Stores) -> bool:
     )
 
 
-def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
+def fallback_safe_point(request: SourceRequest, scope: Scope, stores: Stores) -> int | None:
     """Return the GC safe point that TiDB saved in the stores' data, to use when no other is known.
 
     Return None if the stores hold no safe point, or if it is not needed. It is not needed for a
@@ -92,7 +92,7 @@ def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) ->
     return stored_safe_point(stores)
 
 
-def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> bool:
+def check_stored_safe_point(request: SourceRequest, scope: Scope, stores: Stores) -> bool:
     """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp.
 
     Return False if nothing shows how far GC had come when the store snapshots were taken.

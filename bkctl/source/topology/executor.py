@@ -66,6 +66,7 @@ class TopologyExecutor(DaskExecutor):
     """
 
     reaches_local_files = True
+    _can_leave_out = True
 
     def __init__(
         self,
@@ -103,9 +104,6 @@ class TopologyExecutor(DaskExecutor):
             self._lost_host_messages.add(message)
             self._warn(f"{message}; its remaining ranges are read from new store snapshots")
         return message
-
-    def is_lost_host_failure(self, message: str) -> bool:
-        return message in self._lost_host_messages
 
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None

@@ -7,13 +7,13 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.backup.incremental.content_digests import cut_by_sums
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.source.dispatch.digest_ranges import cut_by_sums
 
 CELLS = 7
 KEYS = [b"", *(b"%c" % (97 + number) for number in range(1, CELLS)), b""]

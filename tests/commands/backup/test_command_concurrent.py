@@ -10,10 +10,10 @@ import pytest
 from msgspec import structs
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.errors import RepositoryLockedError
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import LockLostError
-from bkctl.source.model.request import BackupRequest
 from bkctl.storage.url import open_storage, parse_storage
 from tests.conftest import SampleStore
 from tests.repository.locking.test_lock import dead_here, elsewhere

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.process.events import Listener
 from bkctl.source.dask.cluster_file import ClusterStore, Place
 from bkctl.source.dask.executor import dask_executor
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

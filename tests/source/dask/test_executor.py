@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -26,7 +27,6 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.source.dask.cluster_file import read_cluster
 from bkctl.source.dask.executor import DaskExecutor
 from bkctl.source.dask.scheduler import Scheduler
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions

@@ -30,6 +30,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.request import BackupRequest
 from bkctl.bench.stores import END_TS, KINDS, make_store
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import Listener
@@ -48,7 +49,6 @@ from bkctl.repository.backupmeta.names import (
     default_backup_name,
 )
 from bkctl.source.model.key_coverage import compute_coverage
-from bkctl.source.model.request import BackupRequest
 from bkctl.source.model.scope import Scope
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

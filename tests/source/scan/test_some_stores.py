@@ -13,17 +13,17 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
-from bkctl.backup import pipeline
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.source import scan as phases
+from bkctl.source import stores as opening
 from bkctl.source.dask.remote import RemoteSource
 from bkctl.source.dispatch import lock_retry
 from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.plan.some_stores import renumbered
+from bkctl.source.scan import rescan
+from bkctl.source.scan.some_stores import renumbered
 from tests.cluster.stores import FAMILIES
 from tests.source.plan.test_assignment import END_TS, ROWS, make_stores
 from tests.source.topology.test_executor import run
@@ -126,13 +126,13 @@ def test_only_a_troubled_store_and_that_of_a_locked_range_are_opened_again(
 def test_a_retry_reads_without_a_quorum_only_what_the_report_lists(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, from_the_start: bool
 ) -> None:
-    plan_reads = phases.plan_reads
+    plan_reads = rescan.plan_reads
 
     def without_quorum(*arguments: Any) -> Any:
         read = plan_reads(*arguments)
         return replace(read, minority=tuple(each.region.id for each in read.plan.ranges))
 
-    for module in (phases, pipeline) if from_the_start else (phases,):
+    for module in (rescan, opening) if from_the_start else (rescan,):
         monkeypatch.setattr(module, "plan_reads", without_quorum)
     monkeypatch.setattr(lock_retry, "pause_for", lambda *_: stores.commit())
     for name in ("snapshot.snapshot", "datadir.store_tail"):

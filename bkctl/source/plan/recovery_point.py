@@ -29,20 +29,20 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.settled_regions import settled_regions
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
+from bkctl.source.plan.settled_regions import settled_regions
 from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:
-    from bkctl.backup.incremental.base_selection import Base
     from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.model.context import Job, ReadPlan
+    from bkctl.source.model.base import Base
+    from bkctl.source.model.context import Reading, ReadPlan
 
 _GC_LIFE_TIME = 600.0
 """TiDB's default GC life time, in seconds."""
@@ -52,7 +52,7 @@ _MAX_CLOCK_ERROR = (86400 * 1000) << LOGICAL_BITS
 
 
 def with_recovery_points(
-    covered: Iterable[CoveredKeys], job: Job, read: ReadPlan, newest_commit_ts: int
+    covered: Iterable[CoveredKeys], job: Reading, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[CoveredKeys, ...]:
     """Add a recovery point to each key range that a backup covers, and return the ranges.
 
@@ -65,7 +65,7 @@ def with_recovery_points(
     return recovery_points.annotate(covered)
 
 
-def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
+def with_store_states(job: Reading, read: ReadPlan) -> ReadPlan:
     """Mark the planned key ranges that a resumed backup can reuse only if no store has changed.
 
     A range is marked if writes from before the backup's end timestamp may still arrive in it. The
@@ -90,7 +90,7 @@ def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
     return replace(read, plan=plan)
 
 
-def _store_state_digest(job: Job) -> int:
+def _store_state_digest(job: Reading) -> int:
     """Return a 64-bit digest that changes when any of the stores is written to or replaced."""
     digest = hashlib.sha256()
     for source in job.stores.sources:
@@ -99,12 +99,12 @@ def _store_state_digest(job: Job) -> int:
     return int.from_bytes(digest.digest()[:8], "big")
 
 
-def is_complete_at_end_ts(job: Job, newest_commit_ts: int) -> bool:
+def is_complete_at_end_ts(job: Reading, newest_commit_ts: int) -> bool:
     """Return whether the stores are guaranteed to contain every write up to the end timestamp."""
     return _guaranteed_end_ts(job, newest_commit_ts) >= job.scope.end_ts
 
 
-def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
+def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     """Return the timestamp up to which the backup is sure to contain every committed write.
 
     The result is at most the backup's end timestamp. It can be earlier, for example if a store was
@@ -139,7 +139,7 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
     return max(1, min(end_ts, reached_ts))
 
 
-def _inherited_ts(job: Job) -> int:
+def _inherited_ts(job: Reading) -> int:
     """Return the base backup's recovery point if the stores have all that they had then, else 0.
 
     A base that was taken at a settled TSO can be less than `IN_FLIGHT` older than a crash.
@@ -155,7 +155,7 @@ def _inherited_ts(job: Job) -> int:
     return base.through.least(base.covered_keys) if has_advanced else 0
 
 
-def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
+def is_clock_behind(job: Reading, newest_commit_ts: int) -> bool:
     """Return whether this machine's clock is behind the stores' last write by over the GC life
     time.
 
@@ -189,7 +189,7 @@ def _last_active_ts(source: OpenStore, started_at: float) -> int:
 
 
 def _limits(
-    job: Job, read: ReadPlan, newest_commit_ts: int
+    job: Reading, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[int, list[tuple[KeyRange, int]]]:
     """Return the backup's general recovery point, and the planned key ranges with an earlier one.
 
@@ -208,7 +208,7 @@ def _limits(
     return end_ts, limited
 
 
-def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
+def _recovery_points_by_region(job: Reading, read: ReadPlan) -> Mapping[int, int]:
     """Return the recovery point of each Region whose backup may lack recent writes, by Region ID.
 
     A recovery point is the timestamp up to which no write is missing. A recovery point of 0 means

@@ -10,22 +10,21 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from bkctl.backup.incremental.base_selection import check_gc_safe_point
 from bkctl.errors import LowSpaceError, UsageError
 from bkctl.process.events import Routine
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import joined
 from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.range_progress import span_of
+from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.gc_passed import has_accepted_gc
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.source.scan.retry import ranges_of
 from bkctl.store.snapshot.space_guard import Needs
 
 if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.model.context import Job
+    from bkctl.source.model.context import Reading
 
 _T = TypeVar("_T")
 
@@ -66,31 +65,32 @@ class Renewals:
         return True
 
 
-def continue_after_release(
-    result: RunResult, again: Callable[[list[BackupRange], int], RunResult], renewals: Renewals
-) -> RunResult:
-    """Retry the ranges whose files were released, and return `result` updated.
+class NewSnapshots:
+    """The remedy for ranges whose files were released.
 
-    `again` backs up ranges from a new snapshot, divided with the given fineness.
+    `again` scans ranges in new snapshots, divided with the given fineness.
     """
-    has_progressed = bool(result.done)
-    while not result.cancelled:
-        released = [each for each in result.failures if each.kind == LowSpaceError.kind]
-        if not released:
-            break
-        others = [each for each in result.failures if each.kind != LowSpaceError.kind]
-        reason = released[0].message
-        if not renewals.begin(reason, has_progressed=has_progressed):
-            result.failures = others + _given_up(released, f"{reason}; {STALLED}")
-            break
-        ranges = sorted((each.backup_range for each in released), key=span_of)
+
+    def __init__(
+        self, again: Callable[[list[BackupRange], int], RunResult], renewals: Renewals
+    ) -> None:
+        self._again, self._renewals, self._done = again, renewals, 0
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return failure.kind == LowSpaceError.kind
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        reason, has_progressed, self._done = (
+            failed[0].message,
+            so_far.done > self._done,
+            so_far.done,
+        )
+        if not self._renewals.begin(reason, has_progressed=has_progressed):
+            return _given_up(failed, f"{reason}; {STALLED}")
         try:
-            retried = again(ranges, renewals.fineness)
+            return self._again(ranges_of(failed), self._renewals.fineness)
         except UnprotectedError as e:
-            result.failures = others + _given_up(released, f"{reason}; {e}")
-            break
-        result, has_progressed = joined(result, retried, others), bool(retried.done)
-    return result
+            return _given_up(failed, f"{reason}; {e}")
 
 
 def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunResult:
@@ -123,15 +123,15 @@ def have_released(stores: Stores) -> bool:
     return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
 
 
-def _given_up(failures: list[RangeFailure], message: str) -> list[RangeFailure]:
-    return [replace(each, kind="storage", message=message) for each in failures]
+def _given_up(failures: list[RangeFailure], message: str) -> RunResult:
+    return RunResult(failures=[replace(each, kind="storage", message=message) for each in failures])
 
 
 class UnprotectedError(UsageError):
     """New store snapshots may lack versions that the first ones had."""
 
 
-def require_gc_held(job: Job, stores: Stores, *, is_claimed: bool = True) -> None:
+def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) -> None:
     """Raise UnprotectedError unless the new snapshots `stores` surely have the needed versions.
 
     A safe point that was given or fetched at the start says nothing about a later snapshot.

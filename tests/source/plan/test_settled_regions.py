@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.finalize.absent_stores import describe_absent_stores
-from bkctl.backup.finalize.settled_regions import running_quorums
 from bkctl.cluster.stores import open_stores
+from bkctl.source.plan.settled_regions import running_quorums
 from bkctl.store.open_store import SourceOptions
 from tests.support.real_stores import unpack
 

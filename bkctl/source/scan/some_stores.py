@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from bkctl.regions.region import Region
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.dispatch.range_failure import RangeFailure
-    from bkctl.source.model.request import BackupRequest
+    from bkctl.source.model.request import SourceRequest
 
 
 def stores_of(first: Stores, brange: BackupRange) -> set[int]:
@@ -49,7 +49,7 @@ def renumbered(
 
 
 def open_for_retry(
-    request: BackupRequest,
+    request: SourceRequest,
     first: Stores,
     numbers: Collection[int],
     ranges: Sequence[BackupRange],
@@ -73,7 +73,7 @@ def open_for_retry(
 
 
 def _open_some(
-    request: BackupRequest,
+    request: SourceRequest,
     first: Stores,
     numbers: Collection[int],
     ranges: Sequence[BackupRange],

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.replica_choice import Choice
-    from bkctl.source.model.context import Job, ReadPlan
+    from bkctl.source.model.context import Reading, ReadPlan
 
 
-def settled_regions(job: Job, read: ReadPlan) -> frozenset[int]:
+def settled_regions(job: Reading, read: ReadPlan) -> frozenset[int]:
     """Return the IDs of the Regions that have no commits in flight at the end timestamp."""
     cluster, stores = job.request.cluster, job.stores
     settled = None if cluster is None else cluster.settled

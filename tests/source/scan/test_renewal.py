@@ -11,20 +11,21 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import pipeline
 from bkctl.backup.pipeline import take_backup
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.errors import LowSpaceError, TempSpaceError
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.report import Report
-from bkctl.source import scan as phases
+from bkctl.source import schema_lookup
+from bkctl.source import stores as opening
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.needed_files import UnfinishedRanges
 from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.plan import schema_lookup
-from bkctl.source.plan.renewal import Renewals, continue_after_release
+from bkctl.source.scan import rescan, run
+from bkctl.source.scan.renewal import NewSnapshots, Renewals
+from bkctl.source.scan.retry import retry_failures
 from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.snapshot.space_guard import Release, SpaceGuard
@@ -201,10 +202,10 @@ def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = new_store(tmp_path, gc_year=2000)
-    release_in(monkeypatch, pipeline, "open_request")
-    release_in(monkeypatch, pipeline, "plan_reads")
-    release_in(monkeypatch, phases, "_prepare_lock_resolution")
-    release_in(monkeypatch, phases, "open_for_retry")
+    release_in(monkeypatch, opening, "open_request")
+    release_in(monkeypatch, opening, "plan_reads")
+    release_in(monkeypatch, run, "prepare_lock_resolution")
+    release_in(monkeypatch, rescan, "open_for_retry")
     report, notes = disturbed(store, 0, lambda _: None)
     assert notes == ["released; taking a new snapshot"] * 4
     assert_exact(report, store)
@@ -217,7 +218,7 @@ def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
 def test_opening_is_not_repeated_without_gc_held_or_without_end(
     times: int, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    release_in(monkeypatch, pipeline, "open_request", times)
+    release_in(monkeypatch, opening, "open_request", times)
     with pytest.raises(LowSpaceError, match=f"^released; .*{message}"):
         disturbed(new_store(tmp_path), 0, lambda _: None, gc_safe_point=1)
     assert not (tmp_path / "repo/b").exists()
@@ -228,7 +229,8 @@ def test_a_release_while_table_names_are_looked_up_brings_a_new_snapshot(
 ) -> None:
     brange = BackupRange(Region(2, b"", b"", RegionEpoch(1, 1)), b"", b"", is_raw=False)
     results = [RunResult(), RunResult(failures=[RangeFailure(brange, "low_space", "released")])]
-    monkeypatch.setattr(schema_lookup._SchemaCopy, "read", lambda *_: results.pop())
+    monkeypatch.setattr(schema_lookup, "_plan", lambda *_: None)
+    monkeypatch.setattr(schema_lookup, "scan_plan", lambda *_, **__: results.pop())
     store = new_store(tmp_path, gc_year=2000)
     report, notes = disturbed(store, 0, lambda _: None, read_window=lambda _: (b"", b""))
     assert (report.status, notes) == ("ok", ["released; taking a new snapshot"])
@@ -284,6 +286,6 @@ def test_ranges_shrink_and_the_run_ends_if_new_snapshots_bring_no_progress() -> 
         return RunResult(done=int(len(asked) == 3), failures=failures)
 
     renewals = Renewals(lambda message: None, has_plain_keys=False)
-    result = continue_after_release(again([], 0), again, renewals)
+    result = retry_failures(again([], 0), [NewSnapshots(again, renewals)])
     assert asked == [0, 4, 16, 16, 64, 256, 1024]
     assert ["4 times in a row" in each.message for each in result.failures] == [True]

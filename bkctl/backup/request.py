@@ -1,0 +1,108 @@
+"""Define the options of a backup, as the user specified them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from msgspec import field
+
+from bkctl.errors import UsageError
+from bkctl.repository.backupmeta.names import check_new_name
+from bkctl.source.model.request import SourceRequest
+from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE
+from bkctl.sst.write.writer import Compression
+from bkctl.storage.url import StorageSpec
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.table_filter import TableFilter
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+WindowReader = Callable[[SchemaReader], tuple[bytes, bytes]]
+"""A function that resolves table names to a start and an exclusive end raw user key."""
+
+
+class BackupRequest(SourceRequest, frozen=True, kw_only=True):
+    """The source, destination and options of a backup; sizes are in bytes.
+
+    Keys:
+
+    - `tables`: limits the backup to the matching TiDB tables, their schemas and mysql.tidb.
+    - `read_window`: returns the key range to back up, if it is specified by table names.
+
+    Output:
+
+    - `name`: None to name the backup after its end timestamp and kind.
+    - `cipher`: encrypts the files.
+    - `schemas`: whether to write table schemas for br. None writes them if there are any, and
+      True requires them.
+    - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
+    - `wait_lock`: the seconds to wait for another process to release the repository lock.
+
+    Resuming:
+
+    - `resume`: resume the incomplete backup `name`.
+    - `resume_newest`: resume with that backup's original end timestamp. Without a name, resume
+      the most recently started backup of the same data, if any.
+    - `compared`: further options, by name, that must match those of the interrupted backup.
+
+    Incremental backups:
+
+    - `incremental`: start where the newest backup of the same data in the storage ends. A full
+      backup is taken if there is none, or if the chain's full backup is `full_every` seconds
+      old.
+    - `read_all`: also read the key ranges that cannot have changed.
+    - `start_by_clock`: whether the start was specified as a relative time, and so is
+      approximate.
+    """
+
+    storage: StorageSpec
+    tables: TableFilter | None = None
+    read_window: WindowReader | None = None
+    name: str | None = None
+    compression: Compression = field(default_factory=Compression)
+    sst_max_size: int = DEFAULT_SST_MAX_SIZE
+    cipher: Cipher | None = None
+    schemas: bool | None = None
+    rate_limit: int | None = None
+    wait_lock: float = 0.0
+    resume: bool = False
+    resume_newest: bool = False
+    compared: Mapping[str, object] = {}
+    incremental: bool = False
+    full_every: int | None = None
+    read_all: bool = False
+    start_by_clock: bool = False
+
+    def __post_init__(self) -> None:
+        if self.name is not None:
+            check_new_name(self.name)
+        if self.incremental and self.scope.start_ts:
+            raise UsageError("--incremental cannot be used with --start-ts; remove one of them")
+        if self.tables is not None and (
+            self.scope.is_raw or self.incremental or self.scope.start_ts
+        ):
+            raise UsageError(
+                "--filter works only for full backups of transactional data; remove "
+                "--filter, or remove --raw, --incremental and --start-ts"
+            )
+
+
+def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
+    """Raise UsageError if `--skip-damaged` is combined with an option that it does not support."""
+    if not request.source.salvages:
+        return
+    scope = request.scope
+    for conflicting_option, is_asked in (
+        ("an incremental backup, which must contain every change", scope.kind == "incr"),
+        ("an incremental backup, which must contain every change", request.incremental),
+        ("--filter", request.tables is not None),
+        ("--executor or --part", not is_local),
+    ):
+        if is_asked:
+            raise UsageError(
+                f"--skip-damaged cannot be used with {conflicting_option}; take a plain full "
+                "backup, or remove --skip-damaged"
+            )

@@ -1,0 +1,52 @@
+"""Describe the earlier backup since which the changes are read."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
+from bkctl.repository.backup_dir.report import StoreLineage
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeySet
+
+
+class Base(Struct, frozen=True):
+    """The earlier backup (the base) that an incremental backup continues from.
+
+    - `start_ts`: the base's end timestamp, at which the new backup starts.
+    - `name`: the base's name, or empty if there is no base.
+    - `note`: an explanation of the choice, for the user.
+    - `eligible_keys`: the keys whose changes can be found by commit timestamp. All other keys
+      must be compared with the base, and `comparison_reason` says why.
+    - `covered_keys`: the user keys that the base contains.
+    - `through`: for those keys, the timestamps up to which the base has no missing writes.
+    - `chain`: the names of the base and of the backups that it depends on.
+    - `sums`: digests of the data in the base's key ranges.
+    - `contents`: the corresponding digests for RawKV data without timestamps.
+    - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
+    - `sha256`: the hash of the base's backupmeta.
+    """
+
+    start_ts: int
+    name: str
+    note: str
+    eligible_keys: KeySet = ALL_KEYS
+    covered_keys: KeySet = ALL_KEYS
+    through: RecoveryPoints = NOT_COMPLETE
+    chain: tuple[str, ...] = ()
+    lineages: tuple[StoreLineage, ...] = ()
+    sums: tuple[Content, ...] = ()
+    comparison_reason: str = ""
+    contents: tuple[Content, ...] = ()
+    reached: int = 0
+    sha256: bytes = b""
+
+    @property
+    def unchecked(self) -> KeySet:
+        """The keys whose changes cannot be checked by comparing them with a base backup.
+
+        These are all keys if there is no base backup, and no keys otherwise.
+        """
+        return NO_KEYS if self.name else ALL_KEYS
+
+
+NO_BASE = Base(0, "", "")

@@ -1,0 +1,1 @@
+"""Scan the planned ranges on the workers, and retry those that fail."""

@@ -1,0 +1,152 @@
+"""Omit the keys that turn out to be unreadable during a scan (`--skip-damaged`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import CorruptionError, LowSpaceError, ShortageError
+from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import LOCKED
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.range_progress import keys_span
+from bkctl.source.plan.damaged_store import hide
+from bkctl.source.scan.retry import ranges_of, retry_failures
+from bkctl.source.scan.snapshots import scan_once
+from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.store.snapshot.probe_process import reader_death_error
+
+if TYPE_CHECKING:
+    from bkctl.regions.plan import BackupRange
+    from bkctl.source.model.context import Reading, ReadPlan, RunContext
+
+
+# How often a range is retried with one more key excluded, before the rest of it is omitted.
+_ROUNDS = 64
+_UNDECIDED = (
+    "the key is locked by a transaction whose outcome is unknown, because no store has an intact "
+    "record of its commit or rollback"
+)
+
+
+def omit_unreadable_keys(
+    result: RunResult, job: Reading, task: BackupTask, read: ReadPlan, context: RunContext
+) -> RunResult:
+    """Retry the failed ranges without the keys that caused the failures, which are then lost."""
+    undecided = _OmitUndecided(job, task, read, context)
+    corrupt = _OmitFailedKeys(undecided.again, with_locked=job.request.resolve_locks)
+    return retry_failures(result, (undecided, corrupt))
+
+
+def has_unreadable_keys(job: Reading, result: RunResult) -> bool:
+    """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
+    if not job.request.source.salvages or job.may_omit or result.cancelled:
+        return False
+    kinds = {CorruptionError.kind, *([LOCKED] if job.request.resolve_locks else [])}
+    return bool(result.failures) and all(each.kind in kinds for each in result.failures)
+
+
+class _OmitUndecided:
+    """Retries locked ranges without the keys whose locks cannot be resolved."""
+
+    def __init__(self, job: Reading, task: BackupTask, read: ReadPlan, context: RunContext) -> None:
+        self._job, self._task, self._read, self._context = job, task, read, context
+        self._is_open = job.request.resolve_locks
+
+    def again(self, ranges: list[BackupRange]) -> RunResult:
+        """Scan `ranges` in the same snapshots, without the keys that have been omitted."""
+        return scan_once(self._job, self._task, ranges, self._context)
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return self._is_open and failure.kind == LOCKED
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self._is_open, job, locked = False, self._job, ranges_of(failed)
+        known = KeySet.of(each.keys for each in self._read.lost)
+        try:
+            found = _undecided_keys(locked, self._task, self._context.is_cancelled)
+        except LowSpaceError as e:  # Files have been written, so the run cannot start over.
+            raise ShortageError(f"{e}; continue with --resume") from None
+        lost = [each for each in found if not known.has(each.keys)]
+        hidden = known | KeySet.of(each.keys for each in lost)
+        spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
+        # A checkpoint cannot list the omitted keys, so a resumed run has to find them again.
+        path = hide(spans, job.scope, job.stores, "undecided")
+        self._task = replace(self._task, hidden=path, writes_checkpoints=False)
+        result = self.again(locked)
+        return replace(result, lost=[*lost, *result.lost])
+
+
+def _undecided_keys(
+    locked: Sequence[BackupRange], task: BackupTask, is_cancelled: Callable[[], bool]
+) -> list[UncoveredKeys]:
+    """Return every key in the `locked` ranges whose transaction has an unknown outcome."""
+    helper = Helper(_lock_finder, "salvage", is_cancelled)
+    try:
+        batches = helper.ask(RangeJob(task, tuple(enumerate(locked))))
+        return [UncoveredKeys(keys, 0, _UNDECIDED) for batch in batches for keys in batch]
+    except HelperDiedError as e:
+        raise reader_death_error(task.views[locked[0].view].source, e) from None
+    finally:
+        helper.close()
+
+
+def _lock_finder() -> Callable[[RangeJob], Iterator[list[KeyRange]]]:
+    from bkctl.source.worker.undecided_locks import find_undecided_locks
+
+    return find_undecided_locks
+
+
+class _OmitFailedKeys:
+    """Retries corrupt ranges without the key at which each has failed.
+
+    An entire range is omitted if that key is unknown, or if the range still fails after `_ROUNDS`
+    retries. With `with_locked`, keys whose transaction locks cannot be resolved are omitted too.
+    """
+
+    def __init__(
+        self, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
+    ) -> None:
+        self._again, self._rounds = again, 0
+        self._kinds = {CorruptionError.kind, *([LOCKED] if with_locked else [])}
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return failure.kind in self._kinds
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self._rounds += 1
+        lost: list[UncoveredKeys] = []
+        left: list[BackupRange] = []
+        for failure in failed:
+            parts = () if self._rounds > _ROUNDS else tuple(_ranges_around_failed_key(failure))
+            left += parts
+            brange = failure.backup_range
+            keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
+            if parts and failure.raw_key is not None:
+                keys = KeyRange(failure.raw_key, failure.raw_key + b"\0")
+            lost.append(UncoveredKeys(keys, brange.region.id, failure.message))
+        result = self._again(left) if left else RunResult()
+        return replace(result, lost=[*lost, *result.lost])
+
+
+def _ranges_around_failed_key(failure: RangeFailure) -> Iterator[BackupRange]:
+    """Yield the parts of a failed key range before and after the key that caused the failure.
+
+    Yield nothing if that key is unknown.
+    """
+    if failure.raw_key is None:
+        return
+    brange = failure.backup_range
+    key, next_key = (
+        each if brange.is_raw else encode(each)
+        for each in (failure.raw_key, failure.raw_key + b"\0")
+    )
+    if brange.start_key < key:
+        yield replace(brange, end_key=key)
+    if not brange.end_key or next_key < brange.end_key:
+        yield replace(brange, start_key=next_key)

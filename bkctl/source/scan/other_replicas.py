@@ -1,0 +1,47 @@
+"""Read a corrupt range from another replica in the same snapshots.
+
+This gets around invalid records, which checking the files does not reveal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import CorruptionError
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import Again
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.scan.retry import Remedy, ranges_of
+
+
+def other_replicas(current: Sequence[KeySet], again: Again) -> list[Remedy]:
+    """Return a remedy for each store; `current` has the keys for which each is up to date."""
+    return [_OtherReplica(view, keys, again) for view, keys in enumerate(current)]
+
+
+class _OtherReplica(Struct):
+    view: int
+    keys: KeySet
+    again: Again
+    is_used: bool = False
+
+    def treats(self, failure: RangeFailure) -> bool:
+        brange = failure.backup_range
+        return (
+            not self.is_used
+            and failure.kind == CorruptionError.kind
+            and brange.view != self.view
+            and self.keys.has(KeyRange(brange.raw_start_key, brange.raw_end_key))
+        )
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self.is_used = True
+        result = self.again([replace(each, view=self.view) for each in ranges_of(failed)])
+        result.repairs += (
+            f"{each.message}; the range was read again from another replica" for each in failed
+        )
+        return result

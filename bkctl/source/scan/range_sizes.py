@@ -1,0 +1,90 @@
+"""Split and join the planned ranges, so that the workers get similar amounts of data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
+
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.coalesce_ranges import join
+from bkctl.source.dispatch.digest_ranges import cut_by_contents, cut_by_sums
+from bkctl.source.dispatch.split_ranges import Sizes, balance, subdivided
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.range_progress import (
+    group_by_store,
+)
+from bkctl.source.worker.messages import BackupTask
+
+# The report is not encrypted, and each split of a range adds a user key to it.
+_MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
+_MIN_RENEWED_PIECE_SIZE = 256 << 10
+
+
+def with_file_sections(
+    read: ReadPlan, job: Reading, task: BackupTask, context: RunContext
+) -> ReadPlan:
+    """Return the plan with the large SST files of local stores divided, for size estimates."""
+    if (job.base.contents or job.base.sums) and job.fineness <= 1:
+        return read  # The ranges keep the bounds of the base backup's digests.
+    if task.cipher is not None:
+        return read  # The report would reveal keys from inside the files.
+    reads = list(read.reads)
+    for view, each in enumerate(reads):
+        if not each.view.place:
+            files = subdivided(each.files, each.view.db_dir, *_division(job, task, view, context))
+            reads[view] = replace(each, files=files)
+    return replace(read, reads=tuple(reads))
+
+
+def _division(job: Reading, task: BackupTask, view: int, context: RunContext) -> tuple[int, int]:
+    """Return the number of workers for which to split a store's ranges, and the least piece size.
+
+    A running store's ranges are split for one worker too, because only a finished range releases
+    its files and survives a new snapshot.
+    """
+    jobs, piece_size = context.executor.jobs_in(view), job.request.piece_size
+    if task.cipher is not None:
+        piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
+    if not job.stores.sources[view].is_live:
+        return jobs, piece_size
+    fineness = max(1, job.fineness)
+    return max(2, jobs) * fineness, min(
+        piece_size, max(_MIN_RENEWED_PIECE_SIZE, piece_size // fineness)
+    )
+
+
+def balance_ranges(
+    ranges: Iterable[BackupRange],
+    read: ReadPlan,
+    job: Reading,
+    task: BackupTask,
+    context: RunContext,
+) -> list[BackupRange]:
+    """Resize the key ranges so that the workers get similar amounts of data.
+
+    Large ranges are split, and small adjacent ones are joined. The new ranges are returned grouped
+    by store.
+    """
+    found: list[BackupRange] = []
+    # A range with a digest is not split, and may be too large to finish on one snapshot.
+    keeps_digests = job.fineness <= 1
+    for view, own in enumerate(group_by_store(ranges, len(read.reads))):
+        if job.base.contents and keeps_digests:
+            own = list(cut_by_contents(own, job.base.contents))
+        elif job.base.sums and keeps_digests:
+            own = cut_by_sums(own, job.base.sums)
+        reads, (jobs, piece_size) = read.reads[view], _division(job, task, view, context)
+        parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
+        if job.request.batch_size is None and job.fineness <= 1:
+            parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
+        found += parts
+    return found
+
+
+def size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
+    """Return a function that estimates the size of a range, in bytes, in the
+    store it is read from.
+    """
+    sizes = [Sizes(each.files, each.blobs) for each in read.reads]
+    return lambda brange: sizes[brange.view].of(brange)

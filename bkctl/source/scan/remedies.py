@@ -1,0 +1,196 @@
+"""Get around low space, a lost host, a lock or corruption by scanning new store snapshots."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.scan.lock_watch import LockQuery, Watch
+from bkctl.regions.check import NOT_LEADER
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import ExcludesStores
+from bkctl.source.dispatch.lock_retry import LOCKED, Timeout, wait_for_locks
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.resolve_locks import AskCluster, resolve_locks
+from bkctl.source.dispatch.retry_gate import RetryGate
+from bkctl.source.model.range_progress import Span, span_of
+from bkctl.source.plan.open_stores import can_repair
+from bkctl.source.scan.renewal import NewSnapshots, Renewals
+from bkctl.source.scan.rescan import Rescan
+from bkctl.source.scan.retry import Remedy, ranges_of
+from bkctl.source.scan.some_stores import stores_of
+
+if TYPE_CHECKING:
+    from bkctl.source.model.request import SourceRequest
+    from bkctl.store.datadir.store_ident import StoreIdent
+
+
+def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:
+    """Return the remedies for the failures of a scan, the most urgent first.
+
+    `is_salvaged` means that the stores are in salvage mode already. Without `renews`, the caller
+    starts again if the snapshots release their files.
+    """
+    job, context = rescan.job, rescan.context
+    if job.is_part:
+        return []  # Other replicas may be selected, so the entire per-store backup is repeated.
+    remedies: list[Remedy] = []
+    if renews:
+        renewals = Renewals(context.notify, has_plain_keys=job.scope.has_plain_keys)
+        remedies.append(NewSnapshots(partial(_rescan_finer, rescan), renewals))
+    if isinstance(context.executor, ExcludesStores) and len(job.stores.sources) > 1:
+        views = range(len(job.stores.sources))
+        remedies += (_WithoutStore(rescan, context.executor, view) for view in views)
+    remedies += (_OtherHosts(rescan), _LockWait(rescan))
+    if not is_salvaged and can_repair(job.request, context.executor):
+        remedies.append(_Repair(rescan))
+    return remedies
+
+
+def _rescan_finer(rescan: Rescan, ranges: list[BackupRange], fineness: int) -> RunResult:
+    job = rescan.job
+    stores = frozenset(number for each in ranges for number in stores_of(job.stores, each))
+    return replace(rescan, job=replace(job, fineness=fineness))(ranges, stores)
+
+
+class _OtherHosts:
+    """Reads the ranges of a lost host from the remaining replicas, if they have a quorum."""
+
+    def __init__(self, rescan: Rescan) -> None:
+        self._rescan, self._attempts = rescan, len(rescan.job.stores.sources)
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return failure.is_host_lost and self._attempts > 0
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self._attempts -= 1
+        return self._rescan(ranges_of(failed))
+
+
+class _Repair:
+    """Reads corrupt ranges from the stores in salvage mode, which all later retries keep."""
+
+    def __init__(self, rescan: Rescan) -> None:
+        self._rescan = rescan
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return failure.kind == CorruptionError.kind and not self._rescan.job.request.repairs
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        job = self._rescan.job
+        self._rescan.job = replace(job, request=replace(job.request, repairs=True))
+        return self._rescan(ranges_of(failed))
+
+
+class _WithoutStore:
+    """Reads the ranges that are corrupt in one remote store from the other stores."""
+
+    def __init__(self, rescan: Rescan, executor: ExcludesStores, view: int) -> None:
+        self._rescan, self._executor, self._view = rescan, executor, view
+        self._is_used = False
+
+    def treats(self, failure: RangeFailure) -> bool:
+        is_here = (failure.kind, failure.backup_range.view) == (CorruptionError.kind, self._view)
+        return is_here and not self._is_used
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self._is_used, job = True, self._rescan.job
+        # The report could not list a Region whose quorum is lost only in a retry.
+        with_quorum = replace(job, request=replace(job.request, allow_minority=False))
+        with self._executor.without_store(job.stores.sources[self._view]):
+            result = replace(self._rescan, job=with_quorum)(ranges_of(failed))
+        result.failures = [
+            replace(each, kind=CorruptionError.kind, message=f"{failed[0].message}; {each.message}")
+            if each.kind == NOT_LEADER
+            else each
+            for each in result.failures
+        ]
+        result.repairs += (
+            f"{each.message}; the range was read again without this store" for each in failed
+        )
+        return result
+
+
+class _LockWait:
+    """Retries locked ranges as `--resolve-locks` and `--wait-locks` allow.
+
+    The first asks the cluster to resolve the locks, and the second waits for their transactions to
+    end. The time for waiting is shared by all ranges.
+    """
+
+    def __init__(self, rescan: Rescan) -> None:
+        self._rescan, self._timeout = rescan, rescan.job.request.wait_locks
+        self._given_up: set[Span] = set()
+
+    def treats(self, failure: RangeFailure) -> bool:
+        return failure.kind == LOCKED and span_of(failure.backup_range) not in self._given_up
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        job, context = self._rescan.job, self._rescan.context
+        request, stores, end_ts = job.request, job.stores, job.scope.end_ts
+        watches = [context.executor.watch_locks(source) for source in stores.sources]
+        ask = cluster_asker(request, stores.ident, end_ts, context.notify, context.is_cancelled)
+        gate = open_gate(watches, request, end_ts, ask, partial(stores_of, stores))
+
+        def retried(ranges: list[BackupRange]) -> RunResult:
+            return self._rescan(ranges, gate.stores)
+
+        def resolved(result: RunResult) -> RunResult:
+            if ask is None:
+                return result
+            return resolve_locks(result, ask, retried, context.is_cancelled, is_due=gate.is_applied)
+
+        with contextlib.closing(gate):
+            result = resolved(RunResult(failures=failed))
+            if (timeout := self._timeout) is not None:
+                deadline = timeout.clock() + timeout.seconds
+                result = wait_for_locks(
+                    result,
+                    timeout,
+                    lambda ranges: resolved(retried(ranges)),
+                    context.is_cancelled,
+                    is_due=gate.is_due,
+                )
+                self._timeout = replace(timeout, seconds=max(0.0, deadline - timeout.clock()))
+        self._given_up.update(span_of(e.backup_range) for e in result.failures if e.kind == LOCKED)
+        return result
+
+
+def cluster_asker(
+    request: SourceRequest,
+    ident: StoreIdent,
+    end_ts: int,
+    notify: Callable[[str], None],
+    is_cancelled: Callable[[], bool],
+) -> AskCluster | None:
+    """Return a function that has the cluster resolve locks, or None if the request rules it out."""
+    if request.cluster is None or not request.resolve_locks:
+        return None
+    return AskCluster(
+        request.cluster, ident.cluster_id, ident.api_version, end_ts, notify, is_cancelled
+    )
+
+
+def open_gate(
+    watches: Sequence[Watch],
+    request: SourceRequest,
+    end_ts: int,
+    ask: AskCluster | None,
+    homes: Callable[[BackupRange], set[int]] = lambda brange: {0},
+) -> RetryGate:
+    """Return the gate for one wait for locks, which takes over `watches`."""
+    return RetryGate(
+        watches,
+        LockQuery(frozenset(), end_ts, request.resolve_locks),
+        (request.wait_locks or Timeout(0)).clock,
+        ask=ask,
+        bypassed=() if ask is None else ask.cluster.bypassed_at(end_ts),
+        homes=homes,
+        has_cluster_stopped=None if ask is None else ask.cluster.is_stopped,
+    )

@@ -1,0 +1,160 @@
+"""Scan key ranges again in new store snapshots, at the same timestamp."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import partial
+from operator import attrgetter
+
+from msgspec import Struct, structs
+from msgspec.structs import replace
+
+from bkctl.errors import LowSpaceError, UsageError
+from bkctl.regions.check import EPOCH_NOT_MATCH
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeySet
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.context import Reading, RunContext
+from bkctl.source.model.range_progress import (
+    span_of,
+)
+from bkctl.source.plan.build_plan import plan_reads
+from bkctl.source.plan.open_stores import RenewableStores
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.scan.lost_quorum import refuse_lost_quorums
+from bkctl.source.scan.other_replicas import other_replicas
+from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
+from bkctl.source.scan.renewal import released_before, require_gc_held
+from bkctl.source.scan.retry import retry_failures
+from bkctl.source.scan.snapshots import (
+    bypassed_transactions,
+    prepare_lock_resolution,
+    scan_once,
+    within,
+)
+from bkctl.source.scan.some_stores import open_for_retry, renumbered
+from bkctl.source.worker.messages import BackupTask
+
+
+class Rescan(Struct):
+    """A callable that scans failed key ranges again in new store snapshots.
+
+    `doubtful` are the keys that the plan already reports as lost or uncertain, and `minority`
+    those that it reports as read without a quorum.
+    """
+
+    job: Reading
+    task: BackupTask
+    context: RunContext
+    doubtful: KeySet
+    minority: KeySet
+
+    def __call__(
+        self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
+    ) -> RunResult:
+        """Scan `ranges`. `stores` are the indexes of the stores that may be enough for them."""
+        try:
+            return despite_lost_readers(partial(self._attempt, ranges, stores), self.context.notify)
+        except LowSpaceError as e:  # while the new snapshots were being opened
+            return released_before(ranges, e)
+
+    def _attempt(self, ranges: list[BackupRange], stores: frozenset[int]) -> RunResult:
+        job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
+        reopen = partial(
+            open_for_retry, job.request, job.stores, stores, ranges, executor, cancelled
+        )
+        with RenewableStores(reopen) as opened:
+            try:
+                check_stored_safe_point(job.request, job.scope, opened.stores)
+            except UsageError as e:
+                # The GC safe point passed the backup timestamp during the wait for locks.
+                return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
+            found = plan_and_check(
+                opened, build_plan_input(job.request, job.scope, job.store_id, cancelled)
+            )
+            if job.fineness:
+                require_gc_held(job, opened.stores)
+            # Only the first snapshots were checked for changes that timestamps do not show.
+            base = (
+                replace(job.base, eligible_keys=NO_KEYS)
+                if job.base.name and not job.scope.has_plain_keys
+                else job.base
+            )
+            store_id = job.store_id or opened.stores.ident.store_id
+            job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True, base=base)
+            read = plan_reads(job, found, executor.find_changes)
+            read = refuse_lost_quorums(read, self.minority)
+            usable = read.ranges
+            if job.request.source.salvages:  # Newly found damage would be missing from the report.
+                known = ALL_KEYS - (read.doubtful - self.doubtful)
+                usable = within(usable, known, job)
+            read = replace(read, doubtful=read.doubtful | self.doubtful)
+            split = [(brange, pieces_of(brange, usable)) for brange in ranges]
+            views = tuple(each.view for each in read.reads)
+            parts = [part for _, own in split for part in own]
+            task = replace(self.task, views=views, routes=None, bypassed=bypassed_transactions(job))
+            if any(part.is_compared for part in parts):
+                task = replace(task, base=job.base.chain)
+            if job.fineness:
+                parts = balance_ranges(
+                    parts,
+                    with_file_sections(read, job, task, self.context),
+                    job,
+                    task,
+                    self.context,
+                )
+            task = prepare_lock_resolution(job, task, parts, self.context, read)
+            again = partial(scan_once, job, task, context=self.context)
+            result = again(parts, size_of=size_estimator(read) if job.fineness else None)
+            result = retry_failures(result, other_replicas(read.current, again))
+            result.repairs += read.repairs
+            result.failures = renumbered(result.failures, opened.stores, self.job.stores)
+        refused = sorted(read.refused, key=lambda why: span_of(why.backup_range))
+        result.failures += [_failure(brange, refused) for brange, own in split if not own]
+        return result
+
+
+def _failure(brange: BackupRange, refused: Sequence[RangeFailure]) -> RangeFailure:
+    """Return the error for a key range that cannot be retried from a new store snapshot.
+
+    If the new backup plan rejected overlapping keys (`refused`, in key order), that reason is used.
+    Otherwise the error says that the Region has changed.
+    """
+    start, end = span_of(brange)
+    number = bisect_right(refused, start, key=lambda why: span_of(why.backup_range)[1])
+    if number < len(refused) and span_of(refused[number].backup_range)[0] < end:
+        return RangeFailure(brange, refused[number].kind, refused[number].message)
+    message = (
+        "the region changed before bkctl could read it from a new snapshot; run the backup again"
+    )
+    return RangeFailure(brange, EPOCH_NOT_MATCH, message)
+
+
+def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
+    """Split a key range at the boundaries of the `ranges` of a newer backup plan.
+
+    Return an empty list if the newer plan does not cover the entire range.
+    """
+    end = brange.data_end_key
+    first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
+    parts, next_key = [], brange.start_key
+    for number in range(max(0, first), len(ranges)):
+        planned = ranges[number]
+        if planned.data_start_key >= end or max(planned.start_key, brange.start_key) != next_key:
+            break
+        piece_end = brange.end_key if end <= planned.data_end_key else planned.end_key
+        parts.append(
+            structs.replace(
+                planned,
+                start_key=next_key,
+                end_key=piece_end,
+                takes_all=brange.takes_all,
+                as_of=brange.as_of,
+            )
+        )
+        next_key = piece_end
+    return parts if parts and span_of(parts[-1])[1] == end else []

@@ -1,0 +1,43 @@
+"""Retry failed ranges until no remedy is left for any of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import joined
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.range_progress import span_of
+
+
+class Remedy(Protocol):
+    """One way to get around one kind of failure. It limits its own attempts."""
+
+    def treats(self, failure: RangeFailure) -> bool:
+        """Return whether `apply` may still get around `failure`."""
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        """Try the ranges of `failed` again, and return the result for these ranges alone."""
+
+
+def retry_failures(result: RunResult, remedies: Sequence[Remedy]) -> RunResult:
+    """Apply the first remedy that treats a failure of `result`, as long as there is one.
+
+    A retry can fail for another reason than the attempt before it, so all remedies are considered
+    again each time. Return `result` merged with the results of the retries.
+    """
+    while not result.cancelled:
+        remedy = next((each for each in remedies if any(map(each.treats, result.failures))), None)
+        if remedy is None:
+            break
+        failed = [each for each in result.failures if remedy.treats(each)]
+        others = [each for each in result.failures if not remedy.treats(each)]
+        result = joined(result, remedy.apply(failed, result), others)
+    return result
+
+
+def ranges_of(failed: Sequence[RangeFailure]) -> list[BackupRange]:
+    """Return the ranges of the failures, in key order."""
+    return sorted((each.backup_range for each in failed), key=span_of)

@@ -1,0 +1,100 @@
+"""Scan the unfinished ranges of a plan, with every remedy for those that fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from bkctl.errors import LowSpaceError
+from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.coalesce_ranges import members_of
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.source.dispatch.needed_files import NeededFiles
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import (
+    Span,
+    keys_span,
+    span_of,
+    subtract_spans,
+)
+from bkctl.source.plan.damaged_store import hide
+from bkctl.source.scan.lost_quorum import minority_keys
+from bkctl.source.scan.omission import omit_unreadable_keys
+from bkctl.source.scan.other_replicas import other_replicas
+from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
+from bkctl.source.scan.remedies import remedies_for
+from bkctl.source.scan.renewal import released_before
+from bkctl.source.scan.rescan import Rescan
+from bkctl.source.scan.retry import retry_failures
+from bkctl.source.scan.snapshots import (
+    build_task,
+    prepare_lock_resolution,
+    scan_once,
+)
+from bkctl.source.worker.messages import BackupTask
+
+# The number of segments that the ranges share, which bounds the report's size.
+_SEGMENTS = 1 << 15
+
+
+def scan_plan(
+    job: Reading,
+    read: ReadPlan,
+    output: Output,
+    finished: Iterable[Span],
+    context: RunContext,
+    *,
+    renews: bool = True,
+) -> RunResult:
+    """Scan the ranges of the plan `read` into `output`, and return the files and the failures.
+
+    `finished` are the keys that an interrupted run has already written, which are skipped. Without
+    `renews`, ranges whose snapshots have released their files stay failed.
+    """
+    scope = job.scope
+    with output.staging(job.request.source.work_dir) as staging:
+        task = output.specify(build_task(job, read, output, staging))
+        left = subtract_spans(read.ranges, finished)
+        read = with_file_sections(read, job, task, context)
+        ranges = balance_ranges(left, read, job, task, context)
+        count = max(1, len(ranges), len(read.plan.ranges))
+        task = replace(task, most_segments=max(1, _SEGMENTS // count))
+        lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
+        if lost:
+            task = replace(task, hidden=hide(lost, scope, job.stores))
+        result, task = _scan_first(job, task, ranges, context, read)
+        again = partial(scan_once, job, task, context=context)
+        result = retry_failures(result, other_replicas(read.current, again))
+        rescan = Rescan(job, task, context, read.doubtful, minority_keys(read))
+        remedies = remedies_for(rescan, is_salvaged=bool(read.current), renews=renews)
+        result = retry_failures(result, remedies)
+        if job.may_omit:
+            result = omit_unreadable_keys(result, job, task, read, context)
+    result.failures += read.refused
+    return result
+
+
+def _scan_first(
+    job: Reading,
+    task: BackupTask,
+    ranges: Sequence[BackupRange],
+    context: RunContext,
+    read: ReadPlan,
+) -> tuple[RunResult, BackupTask]:
+    """Scan `ranges` once; return the result, and `task` as prepared for resolving their locks."""
+    try:
+        task = prepare_lock_resolution(job, task, ranges, context, read)
+    except ReaderLostError as e:
+        # The lost store may hold the primary key of a lock in any range.
+        context.notify(f"{e}; the backup opens the stores again and reads all ranges from them")
+        NeededFiles(job.stores.sources, task, ()).update()
+        planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
+        return Rescan(job, task, context, read.doubtful, minority_keys(read))(planned), task
+    except LowSpaceError as e:
+        NeededFiles(job.stores.sources, task, ()).update()
+        return released_before(ranges, e), task
+    return scan_once(job, task, ranges, context, size_estimator(read)), task

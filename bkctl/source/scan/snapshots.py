@@ -1,0 +1,173 @@
+"""Scan key ranges in one set of store snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.cluster.regions import ClusterRegions
+from bkctl.cluster.salvaged_stores import SalvagedStores
+from bkctl.cluster.stores import Stores
+from bkctl.errors import LowSpaceError
+from bkctl.process.shortage import cores
+from bkctl.regions.plan import BackupRange, Plan
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
+from bkctl.source.dispatch.coalesce_ranges import members_of
+from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.needed_files import NeededFiles
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.key_coverage import limited_to
+from bkctl.source.model.output import Output
+from bkctl.source.worker.messages import BackupTask
+from bkctl.storage.limit import RateLimit
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+def build_task(job: Reading, read: ReadPlan, output: Output, staging: Path) -> BackupTask:
+    """Return the workers' settings for scanning the plan `read` into `output`."""
+    request, scope, stores = job.request, job.scope, job.stores
+    storage = output.spec
+    if output.rate_limit is not None:
+        limit = RateLimit(output.rate_limit, stores.first.db_dir.parent / "rate-limit")
+        storage = replace(storage, rate_limit=limit)
+    return BackupTask(
+        views=tuple(each.view for each in read.reads),
+        start_ts=scope.start_ts,
+        end_ts=scope.end_ts,
+        is_raw=scope.is_raw,
+        family=scope.family,
+        compression=output.compression,
+        sst_max_size=output.sst_max_size,
+        storage=storage,
+        name=output.name,
+        staging=staging,
+        decides_locks=request.resolve_locks,
+        cipher=output.cipher,
+        api_version=stores.ident.api_version,
+        staging_cipher=_staging_cipher(job.stores, output),
+        records=output.records,
+        by_table=output.by_table,
+        base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
+        has_free_core=request.jobs < cores(),
+        bypassed=bypassed_transactions(job),
+    )
+
+
+def bypassed_transactions(job: Reading) -> tuple[int, ...]:
+    """Return the start_ts of the transactions that, as the cluster said, can only commit later."""
+    cluster = job.request.cluster
+    return () if cluster is None else tuple(sorted(cluster.bypassed_at(job.scope.end_ts)))
+
+
+def prepare_lock_resolution(
+    job: Reading,
+    task: BackupTask,
+    ranges: Sequence[BackupRange],
+    context: RunContext,
+    read: ReadPlan,
+) -> BackupTask:
+    """Return the workers' settings (`task`), prepared for resolving transaction locks in `ranges`.
+
+    The settings are unchanged if lock resolution is disabled. For an offline cluster, workers are
+    told which store to consult for each transaction's primary key.
+
+    No outcome is inferred at a key that the plan `read` lists as lost or uncertain, because its
+    commit record may be missing.
+    """
+    if not job.request.resolve_locks or job.scope.is_raw:
+        return task
+    home, stores = job.home, job.stores
+    if home is None and stores.is_final:
+        home = stores.regions
+    cluster = job.request.cluster
+    if home is not None and cluster is not None and not cluster.is_stopped():
+        home = None  # The stores may be copies, or the only ones that are stopped.
+    routes = None if home is None else _routes(home, job.request.allow_minority)
+    if routes is not None and (read.doubtful or any(read.moved)):
+        moved = KeySet.of(keys for each in read.moved for keys in each.ranges)
+        certain = within(routes, ALL_KEYS - read.doubtful, job)
+        routes = within(certain, ALL_KEYS - moved, job)
+        for view, keys in enumerate(read.moved):
+            routes += (replace(each, view=view) for each in within(certain, keys, job))
+    return context.executor.route_locks(task, ranges, stores, routes)
+
+
+def within(ranges: Iterable[BackupRange], keys: KeySet, job: Reading) -> list[BackupRange]:
+    """Return the parts of the key ranges that hold the raw user keys `keys`."""
+    return list(limited_to(Plan(tuple(ranges), (), ()), keys, job.scope.has_plain_keys).ranges)
+
+
+def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
+    """Return each Region's key range, labeled with the store to consult for transaction status
+    there.
+
+    That is the store whose replica was selected for backup. Regions outside the backup's key range
+    are included, because a transaction's primary key can be anywhere. Regions without a Raft quorum
+    may lack commits, so they are included only with `allow_minority`.
+    """
+    excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
+    numbers = chosen.numbers
+    return [
+        BackupRange(region, region.start_key, region.end_key, is_raw=False, view=numbers[region.id])
+        for region in chosen.region_map.regions
+        if region.id in numbers and region.id not in excluded
+    ]
+
+
+def _staging_cipher(stores: Stores, output: Output) -> Cipher | None:
+    """Return a random cipher that keeps an encrypted store's data out of plaintext temporary files.
+
+    Return None if none is needed: no store is encrypted, the backup files are encrypted anyway, or
+    the temporary files are written inside the backup storage itself.
+    """
+    is_encrypted = any(source.is_encrypted for source in stores.sources)
+    if not is_encrypted or output.cipher or output.storage.staging_dir(output.staging_name):
+        return None
+    from bkctl.codec.cipher import random_cipher
+
+    return random_cipher()
+
+
+def scan_once(
+    job: Reading,
+    task: BackupTask,
+    ranges: Sequence[BackupRange],
+    context: RunContext,
+    size_of: Callable[[BackupRange], int] | None = None,
+) -> RunResult:
+    """Scan `ranges` in the open snapshots, without retrying those that fail."""
+    # The ranges of a batch share a scan, which reads ahead before the first one is finished.
+    batch_size = 1 if job.fineness > 1 else job.request.batch_size
+    # In salvage mode, failed ranges are read again from the same snapshots, in any store.
+    keeps_all = job.keeps_files or isinstance(job.stores, SalvagedStores)
+    needed = NeededFiles(job.stores.sources, task, ranges, keeps_all=keeps_all)
+    job.stores.rest()
+    jobs = context.executor.staff(len(ranges))
+    known = [brange.region.approximate_keys for brange in ranges]
+    keys = None if None in known or not known else sum(count or 0 for count in known)
+    context.listener.started(sum(len(members_of(brange)) for brange in ranges), keys, jobs)
+    try:
+        result = BackupRun(
+            context.executor,
+            task,
+            FairShares(ranges, context.executor, None if batch_size else size_of),
+            context.listener,
+            batch_size=batch_size or DEFAULT_BATCH_SIZE,
+            is_cancelled=context.is_cancelled,
+            numbers=context.numbers,
+            needed=needed,
+        ).run()
+    finally:
+        context.listener.finished()
+    needed.update()
+    result.held_back_bytes = sum(source.held_back_bytes() for source in job.stores.sources)
+    for number, failure in enumerate(result.failures):
+        release = needed.release_of(failure.backup_range.view)
+        if failure.kind == LowSpaceError.kind and release and not release.is_renewable:
+            result.failures[number] = replace(failure, kind="storage")
+    return result

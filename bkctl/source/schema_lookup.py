@@ -1,0 +1,135 @@
+"""Read TiDB's schemas from the stores before planning, to resolve table names and filters.
+
+The TiDB meta keys are scanned like any other keys, at the same timestamp and by the same workers,
+into a private temporary directory that is removed after they are read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.cluster.stores import Stores
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    KeyIsLockedError,
+    LowSpaceError,
+    SourceError,
+    UsageError,
+)
+from bkctl.process.events import Listener
+from bkctl.process.folders import PrivateFolder
+from bkctl.regions.plan import to_data_bounds
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.backup_reader import BackupSnapshot
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.lock_retry import LOCKED
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.key_coverage import compute_coverage
+from bkctl.source.model.output import Output
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.build_plan import (
+    CheckedPlan,
+    Regions,
+    find_refused,
+    plan_reads,
+    plan_regions,
+)
+from bkctl.source.scan.run import scan_plan
+from bkctl.sst.write.writer import Compression
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+_FOLDER, _NAME = "bkctl-schemas-", "schemas"
+
+
+@contextlib.contextmanager
+def open_store_schemas(
+    job: Reading,
+    regions: Regions,
+    context: RunContext,
+    window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END),
+) -> Iterator[SchemaReader]:
+    """Yield a reader of TiDB's table definitions in the stores, as of the end of `job.scope`.
+
+    `window` is the range of TiDB meta keys to read. Raise SourceError if the stores lack part of
+    that range, KeyIsLockedError if a transaction has locked a key in it, and CorruptionError if its
+    data is corrupt.
+    """
+    if not context.executor.reaches_local_files:
+        raise UsageError(
+            "table names cannot be resolved for stores on other machines with --executor; use "
+            "--topology, or remove --filter and specify keys by table ID, such as t100_r500"
+        )
+    job = replace(job, scope=Scope(job.scope.end_ts, 0, *window), keeps_files=True)
+    read, cipher = _plan(job, regions, window), _cipher(job.stores)
+    context = RunContext(context.executor, Listener(), context.is_cancelled, context.notify)
+    with PrivateFolder(_FOLDER, job.request.source.work_dir) as folder:
+        spec = StorageSpec("local", path=str(folder / "files"))
+        with open_storage(spec) as storage:
+            output = Output(storage, spec, _NAME, compression=Compression("lz4"), cipher=cipher)
+            result = scan_plan(job, read, output, (), context, renews=False)
+            _check(result)
+            for message in dict.fromkeys(result.repairs):
+                context.notify(message)
+            files = sorted(result.files, key=lambda file: file.start_key)
+            yield SchemaReader(BackupSnapshot(BackupDir(storage, _NAME), files, cipher).pairs)
+
+
+def _plan(job: Reading, regions: Regions, window: tuple[bytes, bytes]) -> ReadPlan:
+    """Plan the keys of `window`; raise SourceError if the stores lack some of them."""
+    stores, damage = job.stores, regions.assignment
+    store_id = stores.ident.store_id or None
+    plan = plan_regions(regions, window, store_id, is_raw=False)
+    refused = find_refused(plan, regions, stores, store_id)
+    uncovered = compute_coverage(plan, KeySet((KeyRange(*window),)), 0, is_raw=False).uncovered
+    if damage is not None and refused and refused[0].kind == CorruptionError.kind:
+        raise CorruptionError(f"TiDB's schemas cannot be read: {refused[0].message}")
+    if stores.ident.api_version != API_V1 or refused or uncovered:
+        reason = refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
+        raise SourceError(
+            f"{stores.path}: cannot resolve table names, because TiDB's schemas (the keys "
+            f"with the prefix 'm') cannot be read from this store: {reason}; specify keys by "
+            "table ID instead, such as t100_r500"
+        )
+    read = plan_reads(job, CheckedPlan(regions, plan, ()), lost=damage.lost if damage else ())
+    # Dividing the other files among the workers would only take time.
+    lower, upper = to_data_bounds(*window, False)
+    reads = tuple(
+        replace(
+            each, files=[f for f in each.files if f.largest_key >= lower and f.smallest_key < upper]
+        )
+        for each in read.reads
+    )
+    return replace(read, reads=reads)
+
+
+def _check(result: RunResult) -> None:
+    if result.cancelled:
+        raise CancelledError(0)
+    for failure in result.failures:
+        if failure.kind == LowSpaceError.kind:
+            raise LowSpaceError(failure.message)
+        message = f"TiDB's schemas cannot be read: {failure.message}"
+        raise KeyIsLockedError(message) if failure.kind == LOCKED else BkctlError(message)
+
+
+def _cipher(stores: Stores) -> Cipher | None:
+    """Return a random cipher if any store is encrypted, so that no plaintext is written to disk."""
+    if not any(source.is_encrypted for source in stores.sources):
+        return None
+    from bkctl.codec.cipher import random_cipher
+
+    return random_cipher()

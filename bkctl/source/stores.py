@@ -1,0 +1,138 @@
+"""Read stores as of a timestamp, on this machine or on their own hosts.
+
+    open → check the Regions → read the schemas → plan → scan
+
+A consumer calls `opened_stores`, and takes the steps that it needs with the `StoreSource`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
+from bkctl.source.plan.damaged_store import find_corruption_losses
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
+from bkctl.source.schema_lookup import open_store_schemas
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+
+if TYPE_CHECKING:
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.model.request import SourceRequest
+    from bkctl.source.model.scope import Scope
+    from bkctl.tidb.schema.meta_reader import SchemaReader
+
+_T = TypeVar("_T")
+
+
+class StoreSource:
+    """Snapshots of the stores of `request`, with their Raft logs applied.
+
+    `is_renewed` means that earlier snapshots have released their files.
+    """
+
+    def __init__(self, request: SourceRequest, context: RunContext, *, is_renewed: bool) -> None:
+        self.request, self.context, self._is_renewed = request, context, is_renewed
+        self.start_time = time.time()
+        self._opened = RenewableStores(
+            partial(open_request, request, context.executor, context.is_cancelled, context.notify)
+        )
+
+    def close(self) -> None:
+        """Release the snapshots."""
+        self.stores.close()
+
+    @property
+    def stores(self) -> Stores:
+        """The current snapshots, which `check` and `refresh` can replace."""
+        return self._opened.stores
+
+    @property
+    def store_id(self) -> int:
+        """The ID that the user specified or the store's own, which is 0 for several stores."""
+        given = self.request.store_id
+        return self.stores.ident.store_id if given is None else given
+
+    def refresh(self) -> None:
+        """Take new snapshots if these have released their files, as they can during a long wait."""
+        self._is_renewed |= have_released(self.stores) and self._opened.renew()
+
+    def check(self, scope: Scope) -> CheckedPlan:
+        """Find the Regions of `scope`, and take new snapshots while they contradict the map."""
+        wanted = build_plan_input(self.request, scope, self.store_id, self.context.is_cancelled)
+        return plan_and_check(self._opened, wanted)
+
+    def check_schemas(self) -> CheckedPlan:
+        """Do as `check` does, for the keys of TiDB's schemas."""
+        return self.check(replace(self.request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END))
+
+    def reading(self, scope: Scope) -> Reading:
+        """Return the settings for a full read of `scope` in the current snapshots."""
+        return Reading(
+            request=self.request,
+            scope=scope,
+            stores=self.stores,
+            store_id=self.store_id,
+            start_time=self.start_time,
+        )
+
+    def schemas(
+        self, found: CheckedPlan, end_ts: int, window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END)
+    ) -> contextlib.AbstractContextManager[SchemaReader]:
+        """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does."""
+        job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
+        return open_store_schemas(job, found.regions, self.context, window)
+
+    def plan(self, job: Reading, found: CheckedPlan) -> ReadPlan:
+        """Decide where each key is read, and which keys are missing, lost or uncertain."""
+        if self._is_renewed:
+            require_gc_held(job, self.stores, is_claimed=False)
+        found, lost = find_corruption_losses(job, found)
+        return plan_reads(job, found, self.context.executor.find_changes, lost)
+
+
+@contextlib.contextmanager
+def holding_gc(request: SourceRequest) -> Iterator[int]:
+    """Keep the request's service GC safe point, if it has one, during the block.
+
+    Enter the block before any store is opened. Yield PD's cluster ID, or 0 without a PD.
+    """
+    if request.gc_hold is None:
+        yield 0
+        return
+    with request.gc_hold as hold:
+        yield hold.reserve((request.scope.start_ts, request.scope.end_ts))
+
+
+@contextlib.contextmanager
+def opened_stores(
+    request: SourceRequest, context: RunContext, prepare: Callable[[StoreSource], _T]
+) -> Iterator[_T]:
+    """Open the stores, and yield the result of `prepare`; close them when the block ends.
+
+    If a snapshot releases its files or its host is lost during `prepare`, the stores are opened
+    again, and `prepare` is repeated. It must therefore store nothing before it scans; a scan
+    handles these events itself.
+    """
+
+    def attempt(is_renewed: bool) -> tuple[_T, contextlib.ExitStack]:
+        with contextlib.ExitStack() as stack:
+            source = StoreSource(request, context, is_renewed=is_renewed)
+            stack.callback(source.close)
+            return prepare(source), stack.pop_all()
+
+    notify = context.notify
+    prepared, held = despite_releases(
+        lambda is_renewed: despite_lost_readers(partial(attempt, is_renewed), notify), notify
+    )
+    with held:
+        yield prepared
