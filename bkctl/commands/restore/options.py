@@ -1,0 +1,193 @@
+"""Declare the options of `bkctl restore`, check them, and convert them into a request."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import (
+    AllowGaps,
+    DryRun,
+    Progress,
+    ProgressMode,
+    WorkDir,
+    option,
+    parse_rate_limit,
+    required,
+)
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.log_backup import LogOptions
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.output_files import GroupReadable
+from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.query.get import BackupChoice
+from bkctl.commands.restore.to_cluster import IntoCluster
+from bkctl.commands.restore.to_directory import IntoDirectory
+from bkctl.commands.restore.to_tidb import IntoTidb
+from bkctl.commands.runtime.job_count import bounded_jobs
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.restore.plan import RestoreRequest
+
+Backup = Annotated[
+    str | None,
+    typer.Argument(metavar="[NAME]", help="Name of the backup to restore (default: latest)."),
+]
+Name = Annotated[
+    str | None,
+    option(
+        "--name",
+        metavar="NAME",
+        help="Name of the backup to restore, as an alternative to the NAME argument.",
+    ),
+]
+Partial = Annotated[
+    bool,
+    option(
+        "--partial",
+        help=(
+            "Allow restoring a partial backup, which was taken from a corrupt store with "
+            "--skip-damaged and is missing the unreadable keys."
+        ),
+    ),
+]
+
+
+class Fetching(OptionGroup, frozen=True):
+    """Downloading backup files
+
+    The options that control how a restore downloads and verifies the backup's files.
+    """
+
+    no_verify: Annotated[
+        bool, option("--no-verify", help="Do not verify backup files before restoring them.")
+    ] = False
+    jobs: Annotated[
+        int | None,
+        option(
+            "--jobs",
+            metavar="N",
+            min=1,
+            help=(
+                "Number of files to download and verify in parallel. Default: 4. A value "
+                "above 4 per CPU core is lowered to that limit."
+            ),
+        ),
+    ] = None
+    rate_limit: Annotated[
+        str | None,
+        option(
+            "--rate-limit",
+            metavar="SIZE",
+            help=("Maximum bytes per second read from storage, such as 50MiB. Default: unlimited."),
+        ),
+    ] = None
+    work_dir: WorkDir = None
+
+
+class RestoreOptions(OptionGroup, frozen=True):
+    """Options
+
+    All options of `bkctl restore`, in the order of its help. `directory`, `cluster` and `tidb`
+    belong to one target each.
+    """
+
+    backup: Backup = None
+    name: Name = None
+    backups: BackupChoice = BackupChoice()
+    log_backup: LogOptions = LogOptions()
+    directory: IntoDirectory = IntoDirectory()
+    cluster: IntoCluster = IntoCluster()
+    tidb: IntoTidb = IntoTidb()
+    tls: TlsOptions = TlsOptions()
+    tables: Filter = None
+    keys: KeysOfKeyspace = KeysOfKeyspace()
+    allow_gaps: AllowGaps = False
+    partial: Partial = False
+    dry_run: DryRun = False
+    fetching: Fetching = Fetching()
+    encryption: Encryption = Encryption()
+    group_readable: GroupReadable = False
+    progress: Progress = ProgressMode.AUTO
+    output: Output = Output()
+
+    def check(self) -> None:
+        """Raise UsageError for options that conflict, whatever the target."""
+        at = self.backups.at if self.log_backup.log_url is None else None
+        if sum(choice is not None for choice in (self.backup, self.name, at)) > 1:
+            raise UsageError("NAME, --name and --at cannot be used together; specify only one")
+        if self.directory.update and self.tables:
+            raise UsageError(
+                "--update and --filter cannot be used together, because a table's keys can "
+                "change between backups. Restore into a new directory instead"
+            )
+        if self.tidb.rename and self.tidb.tidb is None:
+            raise UsageError(
+                "--rename applies only to tables restored through TiDB; specify --tidb"
+            )
+
+    def request(self, ctx: typer.Context, pd: str | None) -> RestoreRequest:
+        """Return the request to restore into the cluster of `pd`, or without it into --to.
+
+        Raise UsageError for options that do not fit that target.
+        """
+        from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
+
+        directory, backups, fetching = self.directory, self.backups, self.fetching
+        skips_damaged = directory.skip_damaged and pd is None and not directory.update
+        if directory.skip_damaged and not skips_damaged and not value_origin(ctx, "skip_damaged"):
+            raise UsageError(
+                "--skip-damaged applies only to a restore into a new directory, so it cannot be "
+                "used with --pd or --update. To load the surviving rows into a cluster, use bkctl "
+                "export --skip-damaged"
+            )
+        cipher = self.encryption.cipher()
+        request = RestoreRequest(
+            storage=backups.spec(cipher),
+            target=Path() if pd is not None else required("--to", directory.to),
+            name=self.backup or self.name,
+            at=backups.at,
+            verify=not fetching.no_verify,
+            jobs=bounded_jobs(fetching.jobs, DEFAULT_JOBS),
+            cipher=cipher,
+            allow_gaps=self.allow_gaps,
+            partial=self.partial,
+            tables=table_filter(self.tables),
+            update=directory.update,
+            rate_limit=parse_rate_limit(fetching.rate_limit),
+            store_id=backups.store_id,
+            skips_damaged=skips_damaged,
+            work_dir=fetching.work_dir,
+        )
+        _check_target_options(self.cluster, self.tidb, pd)
+        return request
+
+
+def _check_target_options(cluster: IntoCluster, tidb: IntoTidb, pd: str | None) -> None:
+    """Raise UsageError for options that do not fit the target of the restore."""
+    if pd is not None:
+        if tidb.tidb is not None and cluster.as_new:
+            raise UsageError(
+                "--tidb and --as-new cannot be used together. Use --tidb to create new "
+                "tables, or --as-new to overwrite existing keys"
+            )
+        return
+    for option_name, is_given in (
+        ("--into-nonempty", cluster.into_nonempty),
+        ("--as-new", cluster.as_new),
+        ("--tidb", tidb.tidb),
+        ("--verify", cluster.verify),
+        ("--disable-ttl", cluster.disable_ttl),
+    ):
+        if is_given:
+            raise UsageError(
+                f"{option_name} applies only to a restore into a running cluster; specify "
+                f"--pd instead of --to, or remove {option_name}"
+            )

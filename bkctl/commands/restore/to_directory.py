@@ -1,0 +1,238 @@
+"""`bkctl restore --to`: declares the options of a restore into a directory, and reports it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.declare import (
+    ProgressMode,
+    notify,
+    option,
+)
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.restore.to_cluster import record_restore_result
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
+from bkctl.process import interrupts
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.maintain.check.file import Finding
+    from bkctl.restore.directory.run import RestoreResult
+    from bkctl.restore.plan import RestorePlan, RestoreRequest
+
+_MAX_SHOWN = 50
+_DAMAGED, _PARTIAL = 5, 8
+
+
+class IntoDirectory(OptionGroup, frozen=True):
+    """Restore into a directory
+
+    The options for restoring a backup into a standalone RocksDB directory.
+    """
+
+    to: Annotated[
+        Path | None,
+        option("--to", metavar="DIR", help="RocksDB directory to create from the backup."),
+    ] = None
+    update: Annotated[
+        bool,
+        option(
+            "--update",
+            help="Update a previously restored --to directory, downloading only missing files.",
+        ),
+    ] = False
+    skip_damaged: Annotated[
+        bool,
+        option(
+            "--skip-damaged",
+            help="Restore what survives in a corrupt backup into --to, and list the lost keys.",
+        ),
+    ] = False
+
+
+def into_directory(
+    request: RestoreRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
+) -> int:
+    """Restore a backup into a RocksDB directory, print the result, and return the exit code.
+
+    With `dry_run`, the restore is only planned.
+    """
+    if dry_run:
+        findings, is_partial = _plan(request, as_json), False
+    else:
+        result = _restore(request, progress, as_json)
+        findings, is_partial = result.findings, bool(result.plan.lost)
+    if findings:
+        _advise(request, findings)
+        return _DAMAGED
+    return _PARTIAL if is_partial else 0
+
+
+def _advise(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
+    """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
+    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
+    from bkctl.restore.plan import is_in_metadata
+
+    if not (request.skips_damaged or any(map(is_in_metadata, findings))):
+        first = "restore into a new directory without --update, and " if request.update else ""
+        log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")
+
+
+def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
+    from bkctl.restore.directory.run import plan_restore
+
+    plan = plan_restore(request)
+    _warn(request, plan)
+    if as_json:
+        status = "damaged" if plan.findings else "planned"
+        print_json(_document(request.target, plan, plan.findings, status))
+    else:
+        page = Page.of_stdout()
+        would = "would be updated" if request.update else "would be created"
+        would = "is up to date" if plan.is_held else would
+        page.line(f"{page.bold(str(request.target))}: {would} (dry run)")
+        _print_plan(page, plan)
+        _print_findings(page, plan.findings)
+    return plan.findings
+
+
+def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> RestoreResult:
+    from bkctl.restore.directory.run import restore as restore_backup
+    from bkctl.ui.progress.transfer import TransferLine
+
+    line = TransferLine(progress.value)
+    try:
+        result = restore_backup(request, line.show, notify)
+        interrupts.settle()
+    finally:
+        line.close()
+    _warn(request, result.plan)
+    status = "damaged" if result.findings else "partial" if result.plan.lost else "ok"
+    document = _document(result.target, result.plan, result.findings, status)
+    document["how"] = {how.value: count for how, count in result.counts}
+    document["seconds"] = result.seconds
+    record_restore_result(document, result.plan, result.findings)
+    if as_json:
+        print_json(document)
+    else:
+        _print_result(Page.of_stdout(), result)
+    return result
+
+
+def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
+    from bkctl.repository.backupmeta.key_set import KeySet
+
+    warn_of_skipped(plan.damaged_newer, plan.warnings)
+    for message in plan.damage:
+        log.warning("note", message)
+    if plan.holes or plan.uncovered or plan.limited_to or plan.lost:
+        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
+    for hole in plan.holes:
+        log.warning("gaps", f"some keys are not restored: {hole}")
+    if plan.uncovered:
+        message = (
+            f"the backup never covered keys {plan.uncovered}, so they are not restored; "
+            "use another backup for them"
+        )
+        log.warning("gaps", message, gaps=len(plan.uncovered.ranges))
+    if plan.chain[-1].facts.is_lacking and not (plan.holes or plan.uncovered):
+        message = (
+            f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged; "
+            "use another backup if you have one"
+        )
+        log.warning("incomplete", message, name=plan.chain[-1].name)
+    if plan.limited_to is not None:
+        keys = KeySet((plan.limited_to,))
+        log.warning(
+            "limited",
+            (
+                f"backup {plan.chain[-1].name} is limited to keys {keys}, so no other keys are "
+                "restored; restore them from another backup if you need them"
+            ),
+        )
+
+
+def _document(
+    target: Path, plan: RestorePlan, findings: tuple[Finding, ...], status: str
+) -> dict[str, object]:
+    tables = tables_by_key()
+    lost = [
+        {
+            "start_key": each.keys.start_key.hex().upper(),
+            "end_key": each.keys.end_key.hex().upper(),
+            "tables": tables.of(each.keys),
+            "reason": each.reason,
+        }
+        for each in plan.lost
+    ]
+    return {
+        **({"lost": lost} if lost else {}),
+        "to": str(target),
+        "status": status,
+        "backups": [backup.name for backup in plan.chain],
+        "mode": plan.chain[-1].facts.mode,
+        "end_ts": plan.end_ts,
+        "holes": [str(hole) for hole in plan.holes],
+        "uncovered": [
+            {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
+            for keys in plan.uncovered.ranges
+        ],
+        "limited_to": plan.limited_to
+        and {
+            "start_key": plan.limited_to.start_key.hex().upper(),
+            "end_key": plan.limited_to.end_key.hex().upper(),
+        },
+        "files": len(plan.files),
+        "files_in_part": plan.partial,
+        "files_left_out": plan.left_out,
+        "size": plan.size,
+        "damages": [
+            {"file": finding.file, "offset": finding.offset, "what": finding.what}
+            for finding in findings
+        ],
+    }
+
+
+def _print_result(page: Page, result: RestoreResult) -> None:
+    if result.findings:
+        page.line(f"{page.bold(str(result.target))}: not created, because the backup is corrupt")
+        _print_findings(page, result.findings)
+        return
+    done = f"restored in {format_duration(result.seconds)}"
+    page.line(f"{page.bold(str(result.target))}: {'up to date' if result.plan.is_held else done}")
+    _print_plan(page, result.plan)
+    methods = ", ".join(
+        f"{format_count(count)} {how.value}" for how, count in result.counts if count
+    )
+    if methods:
+        page.line(f"  how     {methods}")
+    page.line("  use     read this directory with any RocksDB tool; TiKV cannot start on it")
+
+
+def _print_plan(page: Page, plan: RestorePlan) -> None:
+    page.line(f"  from    {' → '.join(backup.name for backup in plan.chain)}")
+    if plan.end_ts:
+        page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
+    parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
+    if plan.partial:
+        parts.append(f"{format_count(plan.partial)} of them partially used")
+    if plan.left_out:
+        parts.append(f"{format_count(plan.left_out)} skipped")
+    page.line(f"  files   {', '.join(parts)}")
+    tables = tables_by_key()
+    for each in plan.lost[:_MAX_SHOWN]:
+        page.line(f"  lost    {tables.describe(each)}")
+    if len(plan.lost) > _MAX_SHOWN:
+        page.line(f"  lost    {len(plan.lost) - _MAX_SHOWN:,} more key ranges (see --json)")
+
+
+def _print_findings(page: Page, findings: tuple[Finding, ...]) -> None:
+    for finding in findings[:_MAX_SHOWN]:
+        page.line(f"  {finding}")
+    if len(findings) > _MAX_SHOWN:
+        page.line(f"  and {len(findings) - _MAX_SHOWN:,} more (see --json)")
