@@ -1,0 +1,287 @@
+"""Declare the options of `bkctl export`, check them, and convert them into a request."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import (
+    AllowGaps,
+    DryRun,
+    Jobs,
+    Progress,
+    ProgressMode,
+    RateLimit,
+    option,
+    parse_point,
+    parse_rate_limit,
+    required,
+)
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.log_backup import LogOptions
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.output_files import GroupReadable
+from bkctl.commands.options.raw_kv import RawOfVersion
+from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.parsing.sizes_durations import size
+from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.restore.export_schemas import SchemaSource
+from bkctl.commands.runtime.job_count import bounded_jobs
+from bkctl.errors import (
+    UsageError,
+    missing_library,
+)
+
+if TYPE_CHECKING:
+    from bkctl.export.model.request import ExportRequest
+
+_BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
+_LOG_OPTIONS = frozenset(LogOptions.__struct_fields__)
+_STORE_ONLY_OPTIONS = frozenset(
+    {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
+    | {"master_key", "data_key", "pd"}
+)
+"""The options that apply only to exports from backups, and only to exports from stores."""
+
+
+class Format(str, Enum):
+    """The file format of exported rows."""
+
+    PARQUET = "parquet"
+    CSV = "csv"
+    SQL = "sql"
+
+
+class Codec(str, Enum):
+    """The compression algorithm of exported files."""
+
+    NONE = "none"
+    ZSTD = "zstd"
+    GZIP = "gzip"
+    SNAPPY = "snappy"
+
+
+class KeysAs(str, Enum):
+    """The output format of keys that belong to no table."""
+
+    HEX = "hex"
+    ESCAPED = "escaped"
+    RAW = "raw"
+
+
+Names = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[NAME]", help="Name of the backup to export (default: latest)."),
+]
+
+
+class Files(OptionGroup, frozen=True):
+    """Output files
+
+    The options that set the location, format, size and compression of exported files.
+    """
+
+    to: Annotated[
+        str | None,
+        option(
+            "--to",
+            metavar="DIR|URL",
+            help="Empty directory or object storage URL to write the export to.",
+        ),
+    ] = None
+    format: Annotated[Format, option("--format", help="File format of the exported rows.")] = (
+        Format.CSV
+    )
+    file_size: Annotated[
+        str,
+        option(
+            "--file-size", metavar="SIZE", help="Start a new output file after this many bytes."
+        ),
+    ] = "256MiB"
+    compression: Annotated[
+        Codec | None,
+        option(
+            "--compression",
+            help=(
+                "Compression of the output files. Default: zstd for Parquet, none for CSV and SQL."
+            ),
+        ),
+    ] = None
+    time_zone: Annotated[
+        str,
+        option(
+            "--time-zone",
+            metavar="ZONE",
+            help="Time zone of TIMESTAMP values in CSV files, such as Europe/Berlin.",
+        ),
+    ] = "UTC"
+    key_format: Annotated[
+        KeysAs,
+        option(
+            "--key-format",
+            help=(
+                "Format of keys in the exported files, for data outside TiDB tables such as "
+                "RawKV: hexadecimal, text with backslash escapes, or unchanged bytes (raw)."
+            ),
+        ),
+    ] = KeysAs.HEX
+
+    def codec(self) -> str:
+        """Return the name of the compression codec for the exported files.
+
+        Raise UsageError if the file format does not support that codec.
+        """
+        if self.compression is None:
+            return "zstd" if self.format is Format.PARQUET else "none"
+        if self.compression is Codec.SNAPPY and self.format is not Format.PARQUET:
+            raise UsageError(
+                "--compression snappy requires --format parquet; for CSV or SQL, choose zstd, "
+                "gzip or none"
+            )
+        return self.compression.value
+
+
+At = Annotated[
+    int | None,
+    option(
+        "--at",
+        metavar="TS",
+        parser=parse_point,
+        help=(
+            "Export the newest backup that ends at or before this time. With --log or --db, "
+            "export the data as of exactly this time."
+        ),
+    ),
+]
+Pd = Annotated[
+    str | None,
+    option(
+        "--pd",
+        metavar="URL",
+        help=(
+            "PD address, for an export from the stores of a running cluster. It is used to get "
+            "the current timestamp and to resolve transaction locks. Default: from --topology. "
+            "With --log, the cluster shows which rows the log does not have."
+        ),
+    ),
+]
+Resume = Annotated[bool, option("--resume", help="Resume an interrupted export in --to.")]
+SkipDamaged = Annotated[
+    bool,
+    option(
+        "--skip-damaged",
+        help=(
+            "Skip corrupt data instead of failing, and list the skipped and uncertain keys. Rows "
+            "without a schema are exported by table ID, and --at may be before the GC safe point."
+        ),
+    ),
+]
+
+
+class ExportOptions(OptionGroup, frozen=True):
+    """Options
+
+    All options of `bkctl export`, in the order of its help.
+    """
+
+    names: Names = None
+    backups: Backups = Backups()
+    db: Dbs = None
+    hosts: TopologyOptions = TopologyOptions()
+    pd: Pd = None
+    tls: TlsOptions = TlsOptions()
+    at: At = None
+    log_backup: LogOptions = LogOptions()
+    files: Files = Files()
+    tables: Filter = None
+    schemas: SchemaSource = SchemaSource()
+    resume: Resume = False
+    dry_run: DryRun = False
+    allow_gaps: AllowGaps = False
+    skip_damaged: SkipDamaged = False
+    access: SourceAccess = SourceAccess()
+    raw: RawOfVersion = RawOfVersion()
+    jobs: Jobs = None
+    rate_limit: RateLimit = None
+    encryption: Encryption = Encryption()
+    group_readable: GroupReadable = False
+    progress: Progress = ProgressMode.AUTO
+    output: Output = Output()
+
+    def request(self) -> ExportRequest:
+        """Return what to write and how, whatever the source; raise UsageError if it is invalid."""
+        files, jobs = self.files, bounded_jobs(self.jobs)
+        to = required("--to", files.to)
+        try:
+            import pyarrow  # noqa: F401 - what all of it is made with
+        except ImportError:
+            raise missing_library("bkctl export", "pyarrow>=19") from None
+        from bkctl.export.formats.time_zone import time_zone_converter
+        from bkctl.export.model.raw_kv import ExportKeyFormat
+        from bkctl.export.model.request import ExportRequest
+
+        time_zone_converter(files.time_zone)
+        if files.format is not Format.CSV and files.time_zone != "UTC":
+            raise UsageError(
+                "--time-zone requires --format csv; other formats write TIMESTAMP values in UTC"
+            )
+        return ExportRequest(
+            to=parse_storage_option(to),
+            file_format=files.format.value,
+            compression=files.codec(),
+            file_size=size("--file-size", files.file_size),
+            tables=table_filter(self.tables),
+            time_zone=files.time_zone,
+            key_format=ExportKeyFormat(files.key_format.value),
+            jobs=jobs,
+            rate_limit=parse_rate_limit(self.rate_limit),
+            work_dir=self.access.work_dir,
+            resume=self.resume,
+            allow_gaps=self.allow_gaps,
+            skips_damaged=self.skip_damaged,
+        )
+
+
+def reads_stores(ctx: typer.Context) -> bool:
+    """Return True to export from TiKV stores (--db or --topology), or False for a backup.
+
+    If both are set, the option on the command line overrides the configured one.
+    """
+    store_options = [name for name in ("db", "topology") if ctx.params.get(name)]
+    if not store_options or ctx.params.get("storage") is None:
+        return bool(store_options)
+    typed = [name for name in store_options if not value_origin(ctx, name)]
+    if typed and not value_origin(ctx, "storage"):
+        raise UsageError(
+            f"--{typed[0]} and --storage cannot be used together; export from either stores or "
+            "a backup"
+        )
+    return bool(typed)
+
+
+def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
+    """Raise UsageError for a command-line option that does not apply to the export's source.
+
+    `is_from_stores` is true for an export from TiKV stores (--db), and false for an export from a
+    backup.
+    """
+    unread = _BACKUP_ONLY_OPTIONS | _LOG_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
+    if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
+        unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
+    if ctx.params.get("log_url") is not None:
+        unread -= {"pd"}
+    for parameter in ctx.command.params:
+        source = ctx.get_parameter_source(parameter.name or "")
+        if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
+            source_kind = "stores (--db)" if is_from_stores else "backups (--storage)"
+            raise UsageError(
+                f"{parameter.opts[0]} does not apply to an export from {source_kind}; remove it"
+            )
