@@ -1,0 +1,1 @@
+"""Translates key ranges into the rows of TiDB tables, with SQL conditions that select them."""

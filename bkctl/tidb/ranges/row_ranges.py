@@ -1,0 +1,199 @@
+"""Finds the rows and index entries of TiDB's tables that a range of raw user keys holds."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.tidb.ranges.conditions import ALL_ROWS, Cut, KeyLayout, condition, find_cut
+from bkctl.tidb.ranges.key_columns import OPAQUE, KeyColumn, integer_handle, key_column
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table
+from bkctl.tidb.tablecodec import TablePart, table_prefix
+
+_Span = tuple[bytes, bytes | None]
+"""A range of keys without their common prefix; an end of None is unbounded."""
+
+_MIDDLE = b"\x80"
+
+
+class Bound(Struct, frozen=True):
+    """One end of a range: SQL expressions for the first key columns, and SQL literals for them.
+
+    No row need have these values.
+    """
+
+    columns: tuple[str, ...]
+    values: tuple[str, ...]
+    inclusive: bool
+
+
+class RowRange(Struct, frozen=True):
+    """Consecutive rows of a table or partition, or consecutive entries of one of its indexes.
+
+    - `table_id`: the ID in the keys, which is the partition's if there is one.
+    - `index`: the index's name, or None for rows.
+    - `start`, `end`: the bounds, or None for the first and last row.
+    - `where`: the SQL condition that selects the rows, or the rows of the index entries.
+    - `exact`: if False, `where` can select further rows. It never selects too few.
+    """
+
+    database: str
+    table: str
+    table_id: int
+    partition: str | None = None
+    index: str | None = None
+    start: Bound | None = None
+    end: Bound | None = None
+    where: str = ALL_ROWS
+    exact: bool = True
+
+    @property
+    def source(self) -> str:
+        """The table and partition, as they are written after FROM."""
+        partition = "" if self.partition is None else f" PARTITION ({quoted(self.partition)})"
+        return quoted(self.database, self.table) + partition
+
+    def __str__(self) -> str:
+        """Describe the range in a line that ends with SQL. Names in it may need escaping."""
+        what = "rows" if self.index is None else f"entries of index {quoted(self.index)}"
+        if self.where == ALL_ROWS:
+            return f"{'all' if self.exact else 'some'} {what} of {self.source}"
+        return f"{'' if self.exact else 'some of the '}{what} of {self.source} WHERE {self.where}"
+
+    def to_json_dict(self) -> dict[str, object]:
+        """Return the range as a JSON object."""
+        return {**msgspec.to_builtins(self), "from": self.source}
+
+
+class RowFinder:
+    """Translates key ranges into rows, with the definitions of some tables."""
+
+    def __init__(self, tables: Iterable[TableInfo]) -> None:
+        self._tables = {
+            each: table for table in tables for each in table.physical_ids if 0 < each < 1 << 62
+        }
+        self._ids = sorted(self._tables)
+
+    def rows(self, start_key: bytes, end_key: bytes) -> list[RowRange]:
+        """Return the rows and index entries in `[start_key, end_key)`; an empty end is unbounded.
+
+        Indexes are not listed for a table or partition that is entirely in the range. Keys of
+        unknown tables and indexes are ignored.
+        """
+        first = bisect_right(self._ids, start_key, key=lambda each: table_prefix(each + 1))
+        last = bisect_left(self._ids, end_key, key=table_prefix) if end_key else len(self._ids)
+        found: list[RowRange] = []
+        for table, ids in groupby(self._ids[first:last], self._tables.__getitem__):
+            model = _read_model(table)
+            for table_id in ids:
+                found += _in_table(table, model, table_id, start_key, end_key)
+        return found
+
+
+def _read_model(table: TableInfo) -> Table | None:
+    try:
+        return msgspec.json.decode(table.stored, type=Table)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        return None  # The table is still named, with a condition that is not exact.
+
+
+def _in_table(
+    table: TableInfo, model: Table | None, table_id: int, start_key: bytes, end_key: bytes
+) -> Iterator[RowRange]:
+    partition = next((each.name for each in table.partitions if each.id == table_id), None)
+    whole = RowRange(table.database.name, table.name, table_id, partition)
+    has_rows = partition is not None or not table.partitions
+    if model is not None and (model.view is not None or model.sequence is not None):
+        return
+    is_whole = _span(table_prefix(table_id), start_key, end_key) == (b"", None)
+    if model is None or (is_whole and has_rows):
+        yield from [replace(whole, exact=is_whole)] if has_rows else ()
+        return
+    for index in sorted(model.indexes, key=lambda each: each.id):
+        has_keys = not (index.is_columnar or (index.is_primary and model.is_clustered))
+        span = _span(TablePart(table_id, index.id).prefix, start_key, end_key)
+        if span is not None and has_keys and (has_rows != index.is_global or not table.partitions):
+            entries = replace(whole, index=index.name.text, exact=not index.condition_expr_string)
+            yield from _bounded(entries, _index_layout(model, index), [span])
+    if has_rows and (span := _span(TablePart(table_id).prefix, start_key, end_key)) is not None:
+        layout = KeyLayout((), _handle(model, in_index=False), is_padded=model.is_common_handle)
+        is_unsigned = model.pk_is_handle and any(c.has(UNSIGNED) for c in model.primary_columns)
+        yield from _bounded(whole, layout, _as_unsigned(*span) if is_unsigned else [span])
+
+
+def _span(prefix: bytes, start_key: bytes, end_key: bytes) -> _Span | None:
+    """Return the part of a key range that starts with `prefix`, or None if there is none."""
+    if start_key[: len(prefix)] > prefix or (end_key and end_key <= max(prefix, start_key)):
+        return None
+    return (
+        start_key[len(prefix) :] if start_key.startswith(prefix) else b"",
+        end_key[len(prefix) :] if end_key.startswith(prefix) else None,
+    )
+
+
+def _as_unsigned(start: bytes, end: bytes | None) -> list[_Span]:
+    """Convert a range of handles to unsigned order. Values from 2**63 have the lowest keys."""
+
+    def flipped(data: bytes) -> bytes:
+        return bytes([data[0] ^ 0x80]) + data[1:] if data else _MIDDLE
+
+    if start <= bytes(8) and (end is None or end > b"\xff" * 8):
+        return [(b"", None)]
+    spans: list[_Span] = []
+    if start < _MIDDLE:
+        spans.append((flipped(start), flipped(end) if end and end < _MIDDLE else None))
+    if end is None or end > _MIDDLE:
+        spans.append((flipped(max(start, _MIDDLE)), flipped(end or b"")))
+    return spans
+
+
+def _columns(model: Table, index: Index) -> tuple[KeyColumn, ...]:
+    by_offset = {each.offset: each for each in model.columns}
+    return tuple(
+        key_column(by_offset[each.offset], each.length) if each.offset in by_offset else OPAQUE
+        for each in index.columns
+    )
+
+
+def _handle(model: Table, *, in_index: bool) -> tuple[KeyColumn, ...]:
+    if model.is_common_handle:
+        primary = next((each for each in model.indexes if each.is_primary), None)
+        return (OPAQUE,) if primary is None else _columns(model, primary)
+    if not model.pk_is_handle:
+        return (integer_handle(None, in_index=in_index),)
+    columns = model.primary_columns
+    return (integer_handle(columns[0], in_index=in_index) if columns else OPAQUE,)
+
+
+def _index_layout(model: Table, index: Index) -> KeyLayout:
+    # A global index can have the partition's ID before the handle.
+    handle = (OPAQUE,) if index.is_global else _handle(model, in_index=True)
+    return KeyLayout(_columns(model, index), handle, index.is_unique, model.is_common_handle)
+
+
+def _bounded(whole: RowRange, layout: KeyLayout, spans: list[_Span]) -> Iterator[RowRange]:
+    for lower, upper in spans:
+        start = find_cut(layout, lower, is_end=False)
+        end = Cut(is_after=True) if upper is None else find_cut(layout, upper, is_end=True)
+        if (where := condition(layout, start, end)) is not None:
+            yield replace(
+                whole,
+                start=_bound(start, is_inclusive=not start.is_after),
+                end=_bound(end, is_inclusive=end.is_after),
+                where=where,
+                exact=whole.exact and start.is_exact and end.is_exact,
+            )
+
+
+def _bound(cut: Cut, *, is_inclusive: bool) -> Bound | None:
+    if not cut.values:
+        return None
+    columns = tuple(each.expression for each in cut.values)
+    return Bound(columns, tuple(each.literal for each in cut.values), is_inclusive)
