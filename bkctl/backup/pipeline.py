@@ -50,7 +50,7 @@ from bkctl.backup.incremental.timestamp_eligibility import (
 from bkctl.backup.job import Claimed, Job
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
-from bkctl.errors import GcPassedError, StorageError
+from bkctl.errors import StorageError
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
@@ -64,21 +64,20 @@ from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import Base
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.range_progress import count_completed, span_of
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import CheckedPlan
-from bkctl.source.plan.gc_passed import accept_gc_passed
+from bkctl.source.plan.gc_check import check_gc
 from bkctl.source.plan.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
     is_older_than_base,
     with_store_states,
 )
-from bkctl.source.plan.tidb_safe_point import fallback_safe_point
-from bkctl.source.scan.omission import has_unreadable_keys
+from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
+from bkctl.source.scan.outcome import is_refused
 from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.base import Storage
@@ -96,7 +95,6 @@ _WORKER_WAS_LOST = (
     "a worker process was lost, and its ranges were read again; check the hosts for crashes and "
     "for lack of memory"
 )
-_GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"
 
 
 def take_backup(
@@ -145,9 +143,9 @@ def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) 
             job = structs.replace(job, scope=_limit_scope_to_tables(job, source, found))
         read = source.plan(job, found)
         job = structs.replace(job, has_schemas=find_schemas(job, read))
-        if read.lost or read.uncertain or job.name.endswith(SUFFIX):
+        if read.is_damaged or job.name.endswith(SUFFIX):
             job = _as_partial(job)
-        if read.cover.uncovered and not request.allow_gaps:
+        if is_refused(job, read):
             return refusal_report(job, read)
         if read.refused and read.ranges:
             notify(_describe_refused_ranges(read))
@@ -195,8 +193,7 @@ def run_plan(job: Job, read: ReadPlan, claimed: Claimed, context: RunContext) ->
 
 def _as_partial(job: Job) -> Job:
     """Return the job under the name of a partial backup, from which keys may be omitted."""
-    name = job.name.removesuffix(SUFFIX) + SUFFIX
-    return structs.replace(job, name=name, may_omit=job.request.source.salvages)
+    return structs.replace(allow_omission(job), name=job.name.removesuffix(SUFFIX) + SUFFIX)
 
 
 def _describe_refused_ranges(read: ReadPlan) -> str:
@@ -267,25 +264,19 @@ def _prepare_job(
             name = unfinished.name
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
-    stored_point = fallback_safe_point(request, scope, stores)
-    try:
-        gc_risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
-    except GcPassedError as e:
-        if scope.start_ts:
-            raise
-        request, gc_risk = accept_gc_passed(request, e), ""
+    gc = check_gc(request, scope, stores, base)
     if base.name and not scope.has_plain_keys:
         eligibility = (
             RAWKV_INELIGIBLE
             if scope.is_raw
-            else find_timestamp_eligible_keys(base, stores, gc_risk)
+            else find_timestamp_eligible_keys(base, stores, gc.risk)
         )
         base = structs.replace(
             base, eligible_keys=eligibility.keys, comparison_reason=eligibility.reason
         )
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
-        request=request,
+        request=gc.request,
         scope=scope,
         stores=stores,
         store_id=store_id,
@@ -295,7 +286,7 @@ def _prepare_job(
         start_time=source.start_time,
         resumes=resumes,
         reads_all=request.read_all,
-        knows_gc=any((request.gc_safe_point, request.gc_hold, stored_point)),
+        knows_gc=gc.is_known,
     )
 
 
@@ -353,47 +344,6 @@ def _find_base_at_start_ts(
             "backup"
         )
     return base
-
-
-def protect_from_gc(
-    request: BackupRequest,
-    scope: Scope,
-    cluster_id: int,
-    base: Base,
-    stored_point: int | None = None,
-) -> str:
-    """Check that GC has kept the versions that the backup needs, and hold back GC if requested.
-
-    Call this after the time range is fixed and the store snapshot is taken. `stored_point` is the
-    GC safe point read from the store, which is used if the request specifies none.
-
-    Return "" if all changes since the base backup are sure to be still in the store. Otherwise
-    return a reason to show the user; the changes must then be found by comparing with the base.
-
-    Raise UsageError if GC has passed the end timestamp, or if it has passed the start timestamp and
-    there is no base backup to compare with.
-    """
-    if scope.has_plain_keys:
-        if request.gc_hold is not None:
-            request.gc_hold.release()
-        return ""  # GC does not apply to key-value pairs without versions
-    may_compare = bool(base.name)
-    start_ts = scope.start_ts
-    point = stored_point if request.gc_safe_point is None else request.gc_safe_point
-    is_passed = point is not None and point > start_ts
-    if point is not None:
-        check_gc_safe_point(point, 0 if may_compare else start_ts, scope.end_ts)
-    if request.gc_hold is not None and not request.gc_hold.begin(
-        cluster_id, start_ts, scope.end_ts, may_compare=may_compare
-    ):
-        is_passed = True
-    if is_passed:
-        return f"garbage collection has passed the base backup's end timestamp ({_GC_TTL_HINT})"
-    if point is None and request.gc_hold is None:
-        return (
-            f"garbage collection may have passed the base backup's end timestamp ({_GC_TTL_HINT})"
-        )
-    return ""
 
 
 def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Job, Claimed]:

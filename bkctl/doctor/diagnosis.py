@@ -127,7 +127,7 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
     if trial.lost and not trial.total_kvs:
         return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
     notes += tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
-    notes += () if trial.report is None else trial.report.notes
+    notes += () if trial.outcome is None else trial.outcome.notes
     return Diagnosis(
         checked, replace(rescue, allows_gaps=bool(trial.uncovered)), trial, notes=notes
     )

@@ -10,8 +10,9 @@ import pytest
 from bkctl.doctor.diagnosis import Diagnosis, Rescue, diagnose
 from bkctl.doctor.store_check import StoreCheck
 from bkctl.doctor.trial import Trial
-from bkctl.repository.backup_dir.report import RangeError, Report
+from bkctl.repository.backup_dir.report import RangeError
 from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.source.scan.outcome import Outcome
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 
@@ -24,8 +25,8 @@ def store(number: int, **findings: Any) -> StoreCheck:
 
 
 def finalized(**fields: Any) -> Trial:
-    report = Report("trial", "ok", "txn", 0, 1, **{"total_kvs": 5, **fields})
-    return Trial(report, minority=report.minority)
+    outcome = Outcome(**{"total_kvs": 5, **fields})
+    return Trial(outcome, minority=outcome.minority)
 
 
 def run(stores: list[StoreCheck], *trials: Trial) -> tuple[Diagnosis, list[Rescue]]:

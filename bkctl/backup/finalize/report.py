@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Iterable
 from operator import xor
 
 from msgspec import structs
 
 from bkctl import __version__
-from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
 from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.format.lock_summary import summarize_locks
-from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.plan import to_raw_key
 from bkctl.repository.backup_dir.report import (
     KeyRange,
@@ -26,18 +23,18 @@ from bkctl.repository.backup_dir.report import (
     Report,
     StoreLineage,
 )
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, Content, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import Content, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import ReadPlan
-from bkctl.source.model.key_coverage import disjoint_lost_keys, without
+from bkctl.source.model.key_coverage import without
 from bkctl.source.model.range_progress import find_containing_range, span_of
+from bkctl.source.plan.absent_stores import absent_store_notes, describe_stopped_stores
 from bkctl.source.plan.recovery_point import with_recovery_points
+from bkctl.source.scan.outcome import failures_to_errors, outcome_of, refusal_outcome
 from bkctl.store.open_store import Source
-
-_ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 
 
 def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Report:
@@ -53,9 +50,8 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     ]
     failed = len({span_of(planned) for planned in failed_in if planned is not None})
     done = result.done
-    lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
-    uncertain = disjoint_lost_keys(read.uncertain, ALL_KEYS - KeySet.of(e.keys for e in lost))
-    is_partial = bool(lost or uncertain) and status_of(result) == "ok"
+    outcome = outcome_of(job, read, result)
+    is_partial = bool(outcome.lost or outcome.uncertain) and status_of(result) == "ok"
     if is_partial:
         done = len(plan.ranges)  # finished, except for the lost keys
     covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
@@ -81,13 +77,13 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         covered=covered,
         contents=_contents(job, read, result),
         complete_through=job.base.through.after(covered).least(scope.asked),
-        lost=lost,
-        uncertain=uncertain,
-        repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
-        uncovered=read.cover.uncovered,
+        lost=outcome.lost,
+        uncertain=outcome.uncertain,
+        repairs=outcome.repairs,
+        uncovered=outcome.uncovered,
         replicas=read.replicas,
-        notes=(*read.notes, *_absent_stores(job)),
-        minority=read.minority,
+        notes=outcome.notes,
+        minority=outcome.minority,
         skipped=plan.skipped,
         gaps=tuple(
             KeyRange(
@@ -103,14 +99,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
 def describe_store_problems(job: Job) -> tuple[str, ...]:
     """Return warnings about the stores that are missing or stopped."""
     is_live = {source.ident.store_id: source.is_live for source in job.stores.sources}
-    return *_absent_stores(job), *describe_stopped_stores(is_live)
-
-
-def _absent_stores(job: Job) -> tuple[str, ...]:
-    stores = job.stores
-    if stores.choices is None or len(stores.sources) == 1:
-        return ()
-    return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})
+    return *absent_store_notes(job.stores), *describe_stopped_stores(is_live)
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
@@ -148,26 +137,7 @@ def refusal_report(job: Job, read: ReadPlan) -> Report:
     This happens if some of the requested keys are in no Region that can be read from the stores.
     """
     report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
-    errors = (*uncovered_to_errors(read.cover.uncovered), *report.errors)
-    return structs.replace(report, status="failed", errors=errors)
-
-
-def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
-    """Return a report error for each requested key range that is missing from the backup.
-
-    The error kind is TiKV's "not leader" if the data is on another store, and otherwise TiKV's
-    "region not found".
-    """
-    return tuple(
-        RangeError(
-            each.region_id,
-            each.keys.start_key,
-            each.keys.end_key,
-            NOT_LEADER if each.reason.startswith(_ELSEWHERE) else REGION_NOT_FOUND,
-            f"not covered: {each.reason}",
-        )
-        for each in uncovered
-    )
+    return structs.replace(report, status="failed", errors=refusal_outcome(job, read).errors)
 
 
 def status_of(result: RunResult) -> str:
@@ -189,16 +159,7 @@ def with_statistics(report: Report, result: RunResult) -> Report:
         crc64xor=functools.reduce(xor, (file.crc64xor for file in result.files), 0),
         size=sum(file.size for file in result.files),
         seconds=round(time.time() - report.started_at, 3),
-        errors=tuple(
-            RangeError(
-                failure.backup_range.region.id,
-                failure.backup_range.raw_start_key,
-                failure.backup_range.raw_end_key,
-                failure.kind,
-                failure.message,
-            )
-            for failure in result.failures
-        ),
+        errors=failures_to_errors(result.failures),
         decided_locks=tuple(summarize_locks(result.decided_locks)),
     )
 

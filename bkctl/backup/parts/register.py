@@ -21,7 +21,6 @@ from bkctl.backup.parts.state import PartState, settings_digest
 from bkctl.backup.pipeline import (
     build_backup_identity,
     find_start,
-    protect_from_gc,
 )
 from bkctl.backup.request import BackupRequest
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -34,6 +33,7 @@ from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.source.model.base import Base
 from bkctl.source.model.scope import Scope
+from bkctl.source.plan.gc_check import protect_from_gc
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.absent_stores import describe_absent_stores
 from bkctl.backup.parts.open_round import Round, find_rounds, open_round
 from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_shared, take_share
 from bkctl.backup.parts.quorum import Quorum
@@ -38,6 +37,7 @@ from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.dispatch.lock_retry import Timeout, pause_for
+from bkctl.source.plan.absent_stores import describe_absent_stores
 
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0

@@ -20,9 +20,8 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.finalize.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
-from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
+from bkctl.backup.finalize.report import with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, find_base
 from bkctl.backup.parts.collect_ranges import Gathered, gather
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
@@ -49,8 +48,10 @@ from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.model.base import Base
 from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.plan.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.source.plan.build_plan import Regions, plan_regions
 from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.scan.outcome import uncovered_to_errors
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 

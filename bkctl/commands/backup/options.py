@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from bkctl.codec.tso import IN_FLIGHT, parse_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
@@ -41,7 +41,10 @@ from bkctl.commands.parsing.sizes_durations import duration
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
     from bkctl.commands.backup.executors import RemoteStoreSet
+    from bkctl.source.model.request import SourceRequest
     from bkctl.store.open_store import SourceOptions
+
+_Request = TypeVar("_Request", bound="SourceRequest")
 
 
 class Following(OptionGroup, frozen=True):
@@ -242,16 +245,47 @@ class BackupOptions(OptionGroup, frozen=True):
         With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
         """
         from bkctl.backup.request import BackupRequest
+
+        read_window = self.keys.window_reader(is_raw=self.raw.raw)
+        request = BackupRequest(
+            **asdict(self._unsettled(dask, jobs, has_table_names=read_window is not None)),
+            storage=self.repository.spec(),
+            start_by_clock=isinstance(self.window.start_ts, FromClock),
+            name=self.naming.name,
+            compression=self.files.codec(),
+            sst_max_size=self.files.max_size(),
+            resume=self.naming.resume,
+            resume_newest=self.naming.resume and self.window.ends_by_clock,
+            incremental=self.following.incremental,
+            full_every=_seconds("--full-every", self.following.full_every),
+            wait_lock=self.wait_lock or 0,
+            cipher=self.encryption.cipher(),
+            read_all=self.following.read_all,
+            schemas=self.schemas,
+            tables=table_filter(self.tables),
+            rate_limit=parse_rate_limit(self.rate_limit),
+            read_window=read_window,
+            compared=self.compared(),
+        )
+        return self._with_final_end(request, dask)
+
+    def source_request(self, dask: RemoteStoreSet | None, jobs: int) -> SourceRequest:
+        """Return the part of `request` that says which stores are read, and how."""
+        return self._with_final_end(self._unsettled(dask, jobs, has_table_names=False), dask)
+
+    def _unsettled(
+        self, dask: RemoteStoreSet | None, jobs: int, *, has_table_names: bool
+    ) -> SourceRequest:
         from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
         from bkctl.source.dispatch.resolve_locks import OnlineCluster
+        from bkctl.source.model.request import SourceRequest
         from bkctl.source.model.scope import Scope
 
         window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()
         waits = _seconds("--wait-locks", self.locks.wait_locks)
         stores = self._stores(dask)
-        read_window = keys.window_reader(is_raw=raw.raw)
         first_key, last_key = (
-            keys.window_of(pd, tls, is_raw=raw.raw) if read_window is None else (b"", b"")
+            (b"", b"") if has_table_names else keys.window_of(pd, tls, is_raw=raw.raw)
         )
         cluster = None if pd is None else OnlineCluster(pd, tls)
         resolves_locks = self._resolves_locks(stores, dask)
@@ -263,47 +297,32 @@ class BackupOptions(OptionGroup, frozen=True):
             or resolves_locks
             or (window.end_ts is None and not raw.raw)
         )
-        request = BackupRequest(
+        return SourceRequest(
             source=stores[0],
             others=tuple(stores[1:]),
             chooses=self.regions_from == "store",
             allow_minority=self.access.allow_minority,
             load_regions=region_map_loader(self.regions_from, self.store_id, pd, tls),
             asks_pd=self.regions_from == "pd",
-            storage=self.repository.spec(),
             scope=Scope(window.end, window.start, first_key, last_key, raw.raw, raw.family()),
-            start_by_clock=isinstance(window.start_ts, FromClock),
-            name=self.naming.name,
             store_id=self.store_id,
-            compression=self.files.codec(),
-            sst_max_size=self.files.max_size(),
             jobs=jobs,
             batch_size=self.batch_size,
-            resume=self.naming.resume,
-            resume_newest=self.naming.resume and window.ends_by_clock,
-            incremental=self.following.incremental,
-            full_every=_seconds("--full-every", self.following.full_every),
             gc_safe_point=self.collection.safe_point(cluster, pd_has_other_use=pd_has_other_use),
             gc_hold=self.collection.hold(cluster),
             wait_locks=None if waits is None else Timeout(waits),
-            wait_lock=self.wait_lock or 0,
             resolve_locks=resolves_locks,
             cluster=cluster,
-            cipher=self.encryption.cipher(),
-            read_all=self.following.read_all,
-            schemas=self.schemas,
-            tables=table_filter(self.tables),
             allow_gaps=self.allow_gaps,
-            rate_limit=parse_rate_limit(self.rate_limit),
-            read_window=read_window,
-            compared=self.compared(),
         )
+
+    def _with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
         request = self._settle(request)
-        if window.ends_by_clock and dask is None and request.scope.end_ts == window.end:
-            check_clock(store.path for store in stores)
+        if self.window.ends_by_clock and dask is None and request.scope.end_ts == self.window.end:
+            check_clock(store.path for store in (request.source, *request.others))
         return request
 
-    def _settle(self, request: BackupRequest) -> BackupRequest:
+    def _settle(self, request: _Request) -> _Request:
         """Return `request` with a settled TSO, which is also the default end timestamp.
 
         None is needed without --pd, for RawKV, or if no commit can be in flight at --end-ts.

@@ -25,13 +25,14 @@ from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.scan.outcome import finalized_exit_code
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.summary import print_figures, print_outcome
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 
-_RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
+_RANGES_FAILED, _KEYS_LOCKED = 3, 4
 _ROUND_WAIT = "5m"
 
 
@@ -64,10 +65,10 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
     log_ending(report, salvages=request.source.salvages)
     log_resumable(report)
     _end_if_unfinished(report, stop)
-    if report.is_damaged:
-        raise typer.Exit(_PARTIAL)
-    if report.minority:
-        raise typer.Exit(_MINORITY)
+    if code := finalized_exit_code(
+        is_damaged=report.is_damaged, has_minority=bool(report.minority)
+    ):
+        raise typer.Exit(code)
 
 
 def run_part(

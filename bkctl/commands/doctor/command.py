@@ -157,6 +157,8 @@ def _examine(
     from bkctl.doctor.diagnosis import diagnose
     from bkctl.doctor.store_check import check_store
     from bkctl.doctor.trial import Trial, run_trial
+    from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.model.context import RunContext
     from bkctl.ui.progress.listeners import make_listener
 
     def try_out(rescue: Rescue) -> Trial:
@@ -164,10 +166,11 @@ def _examine(
         notify(Routine(f"trying a backup {how} --skip-damaged; its files are discarded"))
         listener = make_listener(progress.value, may_retry=True)
         try:
-            request = options_of(rescue).request(None, jobs)
+            request = options_of(rescue).source_request(None, jobs)
         except UsageError as e:
             return Trial(error=str(e))
-        return run_trial(request, listener, stop.is_asked)
+        with backup_workers(jobs) as executor:
+            return run_trial(request, RunContext(executor, listener, stop.is_asked))
 
     with stop_on_signal() as stop:
         checks = []

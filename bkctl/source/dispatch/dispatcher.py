@@ -14,7 +14,7 @@ from typing import Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.errors import LowSpaceError, NoBaseError
+from bkctl.errors import BkctlError, LowSpaceError, NoBaseError, ShortageError, WorkerDiedError
 from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
@@ -256,6 +256,7 @@ class BackupRun:
                 range_event.message,
                 range_event.raw_key,
                 range_event.lock,
+                host_error=ShortageError if range_event.is_shortage else None,
             )
         elif isinstance(range_event, StorageUsed):
             self._listener.storage_used(range_event.counts)
@@ -298,6 +299,7 @@ class BackupRun:
         lock: BlockingLock | None = None,
         *,
         is_host_lost: bool = False,
+        host_error: type[BkctlError] | None = None,
     ) -> None:
         members = members_of(self._open.pop(number).backup_range)
         if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
@@ -315,7 +317,15 @@ class BackupRun:
             if self._needed is not None:
                 self._needed.end(backup_range)
             self._result.failures.append(
-                RangeFailure(backup_range, kind, message, raw_key, lock, is_host_lost=is_host_lost)
+                RangeFailure(
+                    backup_range,
+                    kind,
+                    message,
+                    raw_key,
+                    lock,
+                    is_host_lost=is_host_lost,
+                    host_error=host_error,
+                )
             )
             self._listener.range_failed(worker, backup_range, kind, message)
 
@@ -341,7 +351,9 @@ class BackupRun:
                     lost.worker, number, "other", lost.reason, is_host_lost=lost.is_host_lost
                 )
             elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
-                self._fail(lost.worker, number, "other", f"the worker process died: {lost.reason}")
+                message = f"the worker process died: {lost.reason}"
+                host_error = None if lost.is_crash else WorkerDiedError
+                self._fail(lost.worker, number, "other", message, host_error=host_error)
             else:
                 self._open[number].started = False
                 again.append(number)

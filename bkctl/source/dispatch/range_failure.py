@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.errors import BkctlError
 from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.regions.plan import BackupRange
 
@@ -16,6 +17,7 @@ class RangeFailure(Struct, frozen=True):
     - `lock`: the transaction lock that the scan found, if that is the cause.
     - `is_held`: whether the cluster has said that a running transaction still blocks the range.
     - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
+    - `host_error`: the error's class, if the host caused it, so that the data may be intact.
     """
 
     backup_range: BackupRange
@@ -25,3 +27,4 @@ class RangeFailure(Struct, frozen=True):
     lock: BlockingLock | None = None
     is_held: bool = False
     is_host_lost: bool = False
+    host_error: type[BkctlError] | None = None

@@ -123,6 +123,11 @@ class ReadPlan(Struct, frozen=True):
     doubtful: KeySet = NO_KEYS
 
     @property
+    def is_damaged(self) -> bool:
+        """Whether any of the requested keys are lost or uncertain."""
+        return bool(self.lost or self.uncertain)
+
+    @property
     def ranges(self) -> list[BackupRange]:
         """The key ranges to scan: all planned ranges except those that are unsafe to read."""
         refused = {span_of(failure.backup_range) for failure in self.refused}

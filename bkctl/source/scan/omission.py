@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
 
+_Job = TypeVar("_Job", bound="Reading")
 
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
@@ -41,6 +42,11 @@ def omit_unreadable_keys(
     undecided = _OmitUndecided(job, task, read, context)
     corrupt = _OmitFailedKeys(undecided.again, with_locked=job.request.resolve_locks)
     return retry_failures(result, (undecided, corrupt))
+
+
+def allow_omission(job: _Job) -> _Job:
+    """Return `job` for a result that is known to be partial, which may omit more keys."""
+    return replace(job, may_omit=job.request.source.salvages)
 
 
 def has_unreadable_keys(job: Reading, result: RunResult) -> bool:

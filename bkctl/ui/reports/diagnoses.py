@@ -89,7 +89,7 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
             }
             for kind, ranges in _ranges(trial).items()
         },
-        "total_kvs": trial.report.total_kvs if backup and trial.report else 0,
+        "total_kvs": trial.outcome.total_kvs if backup and trial.outcome else 0,
         "notes": diagnosis.notes,
         "reason": diagnosis.reason or None,
         "command": backup and shell_command(backup),
@@ -162,14 +162,14 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> Non
         page.line("")
         page.line("To get the tables as SQL files instead of a backup, run:")
         page.line(f"  {shell_command(commands.export)}")
-    assert trial.report is not None
+    assert trial.outcome is not None
     amount = (
-        f"{format_count(trial.report.total_kvs, 'key')} ({format_size(trial.report.total_bytes)})"
+        f"{format_count(trial.outcome.total_kvs, 'key')} ({format_size(trial.outcome.total_bytes)})"
     )
     outcome = _OUTCOMES[trial.exit_code]
     if trial.uncovered and not trial.exit_code:
         outcome = "the backup has only the keys on these stores"
-    at_least = "at least " if trial.report.errors else ""
+    at_least = "at least " if trial.outcome.errors else ""
     page.line("")
     page.line(
         f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.finalize.absent_stores import describe_absent_stores
 from bkctl.cluster.stores import open_stores
+from bkctl.source.plan.absent_stores import describe_absent_stores
 from bkctl.source.plan.settled_regions import running_quorums
 from bkctl.store.open_store import SourceOptions
 from tests.support.real_stores import unpack

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from bkctl.cluster.replica_choice import Choice
+    from bkctl.cluster.stores import Stores
 
 
 def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
@@ -39,3 +40,10 @@ def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
         for store_id in sorted(is_live)
         if not is_live[store_id]
     )
+
+
+def absent_store_notes(stores: Stores) -> tuple[str, ...]:
+    """Do as `describe_absent_stores` does for open stores, unless there is only one."""
+    if stores.choices is None or len(stores.sources) == 1:
+        return ()
+    return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.finalize.absent_stores import describe_stopped_stores
+from bkctl.source.plan.absent_stores import describe_stopped_stores
 from tests.source.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.support.console import bkctl
 

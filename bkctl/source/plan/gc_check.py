@@ -1,0 +1,89 @@
+"""Check that GC has kept the versions that a backup reads, and hold it back from them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from msgspec import Struct
+
+from bkctl.errors import GcPassedError
+from bkctl.source.gc_hold import check_gc_safe_point
+from bkctl.source.model.base import NO_BASE, Base
+from bkctl.source.model.request import SourceRequest
+from bkctl.source.plan.gc_passed import accept_gc_passed
+from bkctl.source.plan.tidb_safe_point import fallback_safe_point
+
+if TYPE_CHECKING:
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.model.scope import Scope
+
+_Request = TypeVar("_Request", bound=SourceRequest)
+_GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"
+
+
+class GcCheck(Struct, Generic[_Request], frozen=True):
+    """The result of comparing a time range with the GC safe point.
+
+    - `request`: has all keys as uncertain if GC has passed the end, and the user accepts that.
+    - `risk`: why changes since the base backup may be gone from the stores, or "".
+    - `is_known`: whether anything shows how far GC has come.
+    """
+
+    request: _Request
+    risk: str
+    is_known: bool
+
+
+def check_gc(
+    request: _Request, scope: Scope, stores: Stores, base: Base = NO_BASE
+) -> GcCheck[_Request]:
+    """Do as `protect_from_gc` does, with the safe point in `stores` if no other is known."""
+    stored_point = fallback_safe_point(request, scope, stores)
+    try:
+        risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    except GcPassedError as e:
+        if scope.start_ts:
+            raise
+        request, risk = accept_gc_passed(request, e), ""
+    return GcCheck(request, risk, any((request.gc_safe_point, request.gc_hold, stored_point)))
+
+
+def protect_from_gc(
+    request: SourceRequest,
+    scope: Scope,
+    cluster_id: int,
+    base: Base,
+    stored_point: int | None = None,
+) -> str:
+    """Check that GC has kept the versions that the backup needs, and hold back GC if requested.
+
+    Call this after the time range is fixed and the store snapshot is taken. `stored_point` is the
+    GC safe point read from the store, which is used if the request specifies none.
+
+    Return "" if all changes since the base backup are sure to be still in the store. Otherwise
+    return a reason to show the user; the changes must then be found by comparing with the base.
+
+    Raise UsageError if GC has passed the end timestamp, or if it has passed the start timestamp and
+    there is no base backup to compare with.
+    """
+    if scope.has_plain_keys:
+        if request.gc_hold is not None:
+            request.gc_hold.release()
+        return ""  # GC does not apply to key-value pairs without versions
+    may_compare = bool(base.name)
+    start_ts = scope.start_ts
+    point = stored_point if request.gc_safe_point is None else request.gc_safe_point
+    is_passed = point is not None and point > start_ts
+    if point is not None:
+        check_gc_safe_point(point, 0 if may_compare else start_ts, scope.end_ts)
+    if request.gc_hold is not None and not request.gc_hold.begin(
+        cluster_id, start_ts, scope.end_ts, may_compare=may_compare
+    ):
+        is_passed = True
+    if is_passed:
+        return f"garbage collection has passed the base backup's end timestamp ({_GC_TTL_HINT})"
+    if point is None and request.gc_hold is None:
+        return (
+            f"garbage collection may have passed the base backup's end timestamp ({_GC_TTL_HINT})"
+        )
+    return ""

@@ -1,0 +1,104 @@
+"""Sum up a scan: what it has read, and which keys are missing, lost or uncertain.
+
+A backup's report and the doctor's prediction of it are both made from this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
+from bkctl.repository.backup_dir.report import RangeError
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet, UncoveredKeys
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.model.key_coverage import disjoint_lost_keys
+from bkctl.source.plan.absent_stores import absent_store_notes
+
+if TYPE_CHECKING:
+    from bkctl.source.dispatch.range_failure import RangeFailure
+    from bkctl.source.model.context import Reading, ReadPlan
+
+_ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
+_MINORITY, _PARTIAL = 7, 8
+
+
+class Outcome(Struct, frozen=True, kw_only=True):
+    """The result of reading stores; the fields mean what they do in a backup's report."""
+
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    uncovered: tuple[UncoveredKeys, ...] = ()
+    minority: tuple[int, ...] = ()
+    errors: tuple[RangeError, ...] = ()
+    repairs: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    total_kvs: int = 0
+    total_bytes: int = 0
+
+
+def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> Outcome:
+    """Return the outcome of scanning the plan `read`."""
+    lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
+    return Outcome(
+        lost=lost,
+        uncertain=disjoint_lost_keys(read.uncertain, ALL_KEYS - KeySet.of(e.keys for e in lost)),
+        uncovered=read.cover.uncovered,
+        minority=read.minority,
+        errors=failures_to_errors(result.failures),
+        repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
+        notes=(*read.notes, *absent_store_notes(job.stores)),
+        total_kvs=sum(file.total_kvs for file in result.files),
+        total_bytes=sum(file.total_bytes for file in result.files),
+    )
+
+
+def is_refused(job: Reading, read: ReadPlan) -> bool:
+    """Return whether no scan may start, because the stores lack keys that the user requires."""
+    return bool(read.cover.uncovered) and not job.request.allow_gaps
+
+
+def refusal_outcome(job: Reading, read: ReadPlan) -> Outcome:
+    """Return the outcome for a plan that `is_refused`."""
+    outcome = outcome_of(job, read, RunResult(failures=list(read.refused)))
+    return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
+
+
+def finalized_exit_code(*, is_damaged: bool, has_minority: bool) -> int:
+    """Return the exit code of a backup in which no range has failed."""
+    return _PARTIAL if is_damaged else _MINORITY if has_minority else 0
+
+
+def failures_to_errors(failures: Iterable[RangeFailure]) -> tuple[RangeError, ...]:
+    """Return a report error for each failed key range."""
+    return tuple(
+        RangeError(
+            failure.backup_range.region.id,
+            failure.backup_range.raw_start_key,
+            failure.backup_range.raw_end_key,
+            failure.kind,
+            failure.message,
+        )
+        for failure in failures
+    )
+
+
+def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
+    """Return a report error for each requested key range that is missing from the backup.
+
+    The error kind is TiKV's "not leader" if the data is on another store, and otherwise TiKV's
+    "region not found".
+    """
+    return tuple(
+        RangeError(
+            each.region_id,
+            each.keys.start_key,
+            each.keys.end_key,
+            NOT_LEADER if each.reason.startswith(_ELSEWHERE) else REGION_NOT_FOUND,
+            f"not covered: {each.reason}",
+        )
+        for each in uncovered
+    )
