@@ -26,7 +26,7 @@ from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import ObjectInfo, RandomReader, Storage
 from bkctl.storage.local import LocalStorage
-from bkctl.storage.url import RELAY, StorageSpec
+from bkctl.storage.spec import RELAY, StorageSpec
 
 RELAY_VARIABLE = "BKCTL_RELAY"
 """The environment variable that gives a worker the relay's port and secret."""

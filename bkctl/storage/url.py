@@ -1,4 +1,4 @@
-"""Parse storage URLs, mask their secrets for display, and open them.
+"""Parse storage URLs, and open them.
 
     /path, path                    a local directory, taken literally
     local:///path  file:///path    the same; %XX escapes are decoded
@@ -12,16 +12,15 @@ Options are query parameters with br's names, in which `_` and `-` are equivalen
 
 from __future__ import annotations
 
-import importlib
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
+from typing import TYPE_CHECKING
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError, missing_library
@@ -31,14 +30,12 @@ from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.overlay import OverlayStorage
 from bkctl.storage.retry import RetryStorage
+from bkctl.storage.spec import MASK, mask_userinfo
+from bkctl.storage.spec import RELAY as RELAY
+from bkctl.storage.spec import StorageSpec as StorageSpec
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
-    from bkctl.storage.limit import RateLimit, TokenBucket
-
-MASK = "***"
-RELAY = "relay"
-"""The scheme of a directory that a worker reaches through `bkctl.storage.relay`; no URL has it."""
+    from bkctl.storage.limit import TokenBucket
 
 _ALIASES = {"file": "local", "gs": "gcs", "azure": "azblob", "ks3": "s3"}
 _FOR_ALL_CLOUDS = frozenset({"ca", "chunk-size", "endpoint", "retain", "retain-mode", "timeout"})
@@ -74,86 +71,17 @@ _OPTIONS: dict[str, frozenset[str]] = {
     },
 }
 _KNOWN = "a path, local://, gcs:// (gs://), s3://, azblob:// (azure://) and noop://"
-_SECRET = re.compile(r"credential|key|secret|token|password|passphrase|auth", re.I)
-_ARCHIVES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
-"""The S3 storage classes whose objects must be restored before they can be read."""
-
 _NEAR = 0.75
 """The similarity above which an unknown option is treated as a typo for a known one."""
 
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,221}")
 
-# Cloud client libraries are slow to import, so each backend is imported on first use. Each provides
-# `open_storage(spec: StorageSpec) -> Storage`.
-_BACKENDS = {
-    "gcs": "bkctl.storage.gcs.backend",
-    "s3": "bkctl.storage.s3.backend",
-    "azblob": "bkctl.storage.azure.backend",
-}
 _LIBRARIES = {
     "gcs": ("google-cloud-storage>=3.0",),
     "s3": ("botocore>=1.40",),
     "azblob": ("azure-storage-blob>=12.24", "azure-identity>=1.19"),
 }
-
-
-class StorageSpec(Struct, frozen=True):
-    """A parsed storage URL, which can be pickled and sent to worker processes.
-
-      path         the absolute directory of a local storage
-      bucket       the bucket of a cloud storage
-      prefix       the directory within the bucket, without leading or trailing slashes
-      options      the URL's options as sorted (name, value) pairs, with br's names
-      passed_over  the names of unknown options, which are ignored as in br
-      rate_limit   the limit on bytes written per second, if any
-      meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
-      overlay      a local directory that readers see as one more directory of the storage
-
-    `rate_limit`, `meta_cipher` and `overlay` do not come from the URL; the caller sets them with
-    msgspec.structs.replace. str() and repr() mask secret values.
-    """
-
-    scheme: str
-    path: str = ""
-    bucket: str = ""
-    prefix: str = ""
-    options: tuple[tuple[str, str], ...] = ()
-    rate_limit: RateLimit | None = None
-    passed_over: tuple[str, ...] = ()
-    meta_cipher: Cipher | None = None
-    overlay: str = ""
-
-    @property
-    def display(self) -> str:
-        """The URL with every secret masked, for messages, logs and reports."""
-        if self.scheme == "noop":
-            return "noop://"
-        if self.scheme in ("local", RELAY):
-            return f"local://{self.path}"
-        place = f"{self.scheme}://{self.bucket}" + (f"/{self.prefix}" if self.prefix else "")
-        query = "&".join(
-            f"{name}={_mask_option_value(name, value)}" for name, value in self.options
-        )
-        return f"{place}?{query}" if query else place
-
-    @property
-    def is_archive(self) -> bool:
-        """Whether files go to an archive storage class, which cannot be read immediately."""
-        return (self.option("storage-class") or "").upper() in _ARCHIVES
-
-    def option(self, name: str) -> str | None:
-        """Return the value of a URL option, or None if it is not set."""
-        return dict(self.options).get(name)
-
-    def __str__(self) -> str:
-        return self.display
-
-    def __repr__(self) -> str:
-        return f"StorageSpec({self.display!r})"
-
-    def __rich_repr__(self) -> list[tuple[str, Any]]:
-        # msgspec's default would expose every field to rich, including secrets.
-        return [("url", self.display)]
+"""The client libraries of each cloud storage."""
 
 
 def parse_storage(url: str) -> StorageSpec:
@@ -256,8 +184,9 @@ def load_backend(spec: StorageSpec) -> None:
     The worker processes then need not each import it. Import errors are ignored here; they are
     reported when the storage is opened.
     """
-    if spec.scheme in _BACKENDS:
-        _is_available(spec.scheme)
+    if spec.scheme in _LIBRARIES:
+        with suppress(ImportError):
+            _cloud_opener(spec.scheme)
 
 
 def writer_bucket(spec: StorageSpec) -> TokenBucket | None:
@@ -266,7 +195,7 @@ def writer_bucket(spec: StorageSpec) -> TokenBucket | None:
     For local storage, saving a file is only a rename, so the limit must apply while the file is
     written. Cloud storages apply the limit themselves during the upload.
     """
-    if spec.rate_limit is None or spec.scheme in _BACKENDS:
+    if spec.rate_limit is None or spec.scheme in _LIBRARIES:
         return None
     from bkctl.storage.limit import TokenBucket
 
@@ -279,14 +208,25 @@ def _open(spec: StorageSpec) -> Storage:
     if spec.scheme == "noop":
         return NoopStorage()
     if spec.scheme == RELAY:
-        relay = importlib.import_module("bkctl.storage.relay")  # it imports this module
-        return cast(Storage, relay.RelayStorage(spec))
+        from bkctl.storage.relay import RelayStorage
+
+        return RelayStorage(spec)
     try:
-        module = importlib.import_module(_BACKENDS[spec.scheme])
-        opener = cast(Callable[[StorageSpec], Storage], module.open_storage)
-    except (KeyError, ImportError, AttributeError):
+        opener = _cloud_opener(spec.scheme)
+    except (ImportError, AttributeError):
         raise missing_library(f"storage {spec.display}", *_LIBRARIES[spec.scheme]) from None
     return opener(spec)
+
+
+def _cloud_opener(scheme: str) -> Callable[[StorageSpec], Storage]:
+    """Import a cloud backend on first use, because its client libraries are slow to import."""
+    if scheme == "gcs":
+        from bkctl.storage.gcs.backend import open_storage as opener
+    elif scheme == "s3":
+        from bkctl.storage.s3.backend import open_storage as opener
+    else:
+        from bkctl.storage.azure.backend import open_storage as opener
+    return opener
 
 
 def _options(
@@ -341,25 +281,5 @@ def _cloud(
 
 def _refusal(url: str, what_is_wrong: str) -> UsageError:
     # A malformed URL may have a secret anywhere, so omit the query and mask possible userinfo.
-    masked_url = re.split(r"[?#]", _mask_userinfo(url), maxsplit=1)[0]
+    masked_url = re.split(r"[?#]", mask_userinfo(url), maxsplit=1)[0]
     return UsageError(f"storage URL {masked_url!a} {what_is_wrong}")
-
-
-def _mask_userinfo(url: str) -> str:
-    # Greedy, as a password may hold any of the characters that end one in a well-formed URL.
-    return re.sub(r"(:/*).*@", rf"\1{MASK}@", url, count=1, flags=re.DOTALL)
-
-
-def _mask_option_value(name: str, value: str) -> str:
-    if _SECRET.search(name):
-        return MASK
-    # An endpoint's query may hold a signature.
-    masked = re.sub(r"\?.+", f"?{MASK}", _mask_userinfo(value), flags=re.DOTALL)
-    return quote(masked, safe="/:,.@*?")
-
-
-def _is_available(scheme: str) -> bool:
-    try:
-        return hasattr(importlib.import_module(_BACKENDS[scheme]), "open_storage")
-    except ImportError:
-        return False

@@ -53,7 +53,7 @@ from bkctl.storage.cloud.failures import (
 from bkctl.storage.cloud.options import check_options
 from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 # Azure metadata names must be identifiers, so they cannot contain dashes.
 CRC32C_METADATA = "bkctl_crc32c"

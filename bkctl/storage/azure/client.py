@@ -29,7 +29,7 @@ from azure.storage.blob import ContainerClient
 from bkctl.errors import UsageError
 from bkctl.storage.cloud.options import ca_option, endpoint_option, timeouts_option
 from bkctl.storage.limit import ThrottledBody
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 # Old enough for emulators and private clouds, and new enough for every feature used here.
 _API_VERSION = "2021-12-02"

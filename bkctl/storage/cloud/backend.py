@@ -38,7 +38,7 @@ from bkctl.storage.cloud.upload import Identity, UnfinishedUpload
 from bkctl.storage.cloud.upload import Upload as Upload
 from bkctl.storage.cloud.upload import UploadLostError as UploadLostError
 from bkctl.storage.limit import TokenBucket
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 # Files up to this size are read into memory and sent in one request.
 _SINGLE_SIZE = 8 << 20

@@ -16,7 +16,7 @@ from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
 from bkctl.security import system_ca_file
 from bkctl.storage.cloud.retention import retention_option
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 MAX_CHUNK_SIZE = 1 << 30
 DEFAULT_TIMEOUT = 20.0

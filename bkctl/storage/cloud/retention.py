@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from bkctl.codec.duration import parse_duration
 from bkctl.errors import UsageError
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 GOVERNANCE, COMPLIANCE = "governance", "compliance"
 KEPT = "a retention policy or legal hold protects the object; wait until it ends, or change it"

@@ -53,7 +53,7 @@ from bkctl.storage.gcs.client import (
 )
 from bkctl.storage.gcs.upload import CHUNK_MULTIPLE, Session, SessionUpload
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 _DEFAULT_ENDPOINT = "https://storage.googleapis.com"
 # Otherwise the client fetches the bucket's metadata, an unnecessary request that few credentials

@@ -25,7 +25,7 @@ from bkctl.storage.base import failure
 from bkctl.storage.cloud.file_part import BLOCK, FileBody
 from bkctl.storage.cloud.options import ca_option
 from bkctl.storage.limit import ThrottledBody
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 _SCOPES = ("https://www.googleapis.com/auth/devstorage.read_write",)
 _RETAIN_SCOPES = ("https://www.googleapis.com/auth/devstorage.full_control",)

@@ -55,7 +55,7 @@ from bkctl.storage.s3.failures import (
 )
 from bkctl.storage.s3.object_lock import check_bucket, kept_until
 from bkctl.storage.s3.upload import MIN_PART_SIZE, MultipartUpload
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client

@@ -34,7 +34,7 @@ from bkctl.storage.cloud.options import (
 )
 from bkctl.storage.s3.checks import encoded_md5
 from bkctl.storage.s3.failures import credentials_unavailable_error, reporting
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.spec import StorageSpec
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
