@@ -8,34 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 import msgspec
-from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.export.model.tables import ExportedTable
-from bkctl.tidb.schema.ddl import quoted, string_literal
-from bkctl.tidb.schema.table_info import Name
+from bkctl.tidb.settings.placement_policies import PlacementPolicy
 from bkctl.tidb.tablecodec import hash_range
 
 POLICIES = hash_range(b"Policies")
 """The raw user key range that holds the placement policies."""
-
-
-class _Policy(Struct, frozen=True):
-    """A placement policy as TiDB stores it (PolicyInfo). Unset options are empty or 0."""
-
-    name: Name
-    primary_region: str = ""
-    regions: str = ""
-    schedule: str = ""
-    constraints: str = ""
-    leader_constraints: str = ""
-    voters: int = 0
-    voter_constraints: str = ""
-    followers: int = 0
-    follower_constraints: str = ""
-    learners: int = 0
-    learner_constraints: str = ""
-    survival_preferences: str = ""
 
 
 def policies_of(tables: Iterable[ExportedTable]) -> frozenset[str]:
@@ -53,22 +33,11 @@ def create_policies(policies: Iterable[bytes], names: frozenset[str]) -> Iterato
     """
     for encoded in policies:
         try:
-            policy = msgspec.json.decode(encoded, type=_Policy)
+            policy = msgspec.json.decode(encoded, type=PlacementPolicy)
         except msgspec.MsgspecError as e:
             raise CorruptionError(
                 "cannot read a placement policy: its stored definition is not a valid PolicyInfo "
                 f"({e})"
             ) from None
         if policy.name.folded in names:
-            yield policy.name.text, _create(policy)
-
-
-def _create(policy: _Policy) -> str:
-    settings = []
-    for name in _Policy.__struct_fields__[1:]:
-        value = getattr(policy, name)
-        if value:
-            literal = string_literal(value) if isinstance(value, str) else f"{value}"
-            settings.append(f" {name.upper()}={literal}")
-    created = f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(policy.name.text)}"
-    return f"/*T![placement] {created}{''.join(settings)} */"
+            yield policy.name.text, policy.create_statement()

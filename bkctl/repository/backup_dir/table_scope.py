@@ -18,6 +18,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import ddl_jobs, schema_entries
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.proto_fields import parsed
+from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.tablecodec import table_prefix
 
 if TYPE_CHECKING:
@@ -139,7 +140,7 @@ class TableScope(Struct, frozen=True, cache_hash=True):
             return "no tables"
         if len(self.tables) == len(self.databases) == 1:
             return describe_tables(self.tables)
-        return f"{_listed('database', list(map(_quoted, self.databases)))} ({self._table_count})"
+        return f"{_listed('database', list(map(quoted, self.databases)))} ({self._table_count})"
 
     @property
     def _table_count(self) -> str:
@@ -148,17 +149,12 @@ class TableScope(Struct, frozen=True, cache_hash=True):
 
 def describe_tables(tables: Iterable[ScopedTable]) -> str:
     """Return a short phrase that names the first few tables and counts the rest."""
-    return _listed("table", [f"{_quoted(each.database)}.{_quoted(each.name)}" for each in tables])
+    return _listed("table", [quoted(each.database, each.name) for each in tables])
 
 
 def _listed(noun: str, names: list[str]) -> str:
     more = f" and {len(names) - _SHOWN_NAMES:,} more" if len(names) > _SHOWN_NAMES else ""
     return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:_SHOWN_NAMES])}{more}"
-
-
-def _quoted(name: str) -> str:
-    """Quote a name as SQL does, which is also how `--redact` finds it in a message."""
-    return "`" + name.replace("`", "``") + "`"
 
 
 def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:

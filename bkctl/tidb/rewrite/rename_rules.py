@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 
 from bkctl.errors import UsageError
+from bkctl.tidb.schema.identifiers import quoted
 
 _NAME = r"(?:`(?:[^`]|``)+`|[^`.=]+)"
 _RULE = re.compile(rf"({_NAME})(?:\.({_NAME}))?=({_NAME})(?:\.({_NAME}))?")
@@ -112,7 +113,7 @@ def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:
         name = (_undoubled(match[1]).lower(), _undoubled(match[2]).lower())
         if name not in names:
             return match[0]
-        return ".".join("`" + each.replace("`", "``") + "`" for each in names[name])
+        return quoted(*names[name])
 
     return _REFERENCE.sub(renamed, statement)
 

@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.errors import UsageError
+from bkctl.tidb.schema.identifiers import quoted as quoted
 from bkctl.tidb.schema.meta_reader import Document
 from bkctl.tidb.schema.table_info import (
     AUTO_INCREMENT,
@@ -97,11 +98,6 @@ _BLOB, _LONG_BLOB = 252, 251
 _TOKEN = re.compile(r"`[^`]*`|'(?:[^'\\]|\\.)*'|[()]", re.DOTALL)
 _ONLY_IN_MYSQL = re.compile("_0900_|gb18030")
 _ESCAPED = str.maketrans({"\\": "\\\\", "'": "''", "\0": "\\0", "\n": "\\n", "\r": "\\r"})
-
-
-def quoted(*names: str) -> str:
-    """Return the names as backquoted SQL identifiers, joined with dots."""
-    return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 
 
 def string_literal(text: str) -> str:

@@ -64,14 +64,21 @@ class PlacementPolicy(Struct, frozen=True):
         """Return SQL that leaves the placement policy unchanged but makes TiDB resend its rules to
         PD.
         """
-        options = [
+        # The statement needs at least one option, and an empty string is the same as none.
+        listed = " ".join(self._options()) or "REGIONS=''"
+        return f"ALTER PLACEMENT POLICY {quoted(self.name.text)} {listed};"
+
+    def create_statement(self) -> str:
+        """Return SQL that creates the placement policy, in a comment that only TiDB executes."""
+        created = f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(self.name.text)}"
+        return " ".join(("/*T![placement]", created, *self._options(), "*/"))
+
+    def _options(self) -> list[str]:
+        return [
             f"{option.upper()}={string_literal(value) if isinstance(value, str) else value}"
             for option, value in structs.asdict(self).items()
             if value and option not in ("id", "name", "state")
         ]
-        # The statement needs at least one option, and an empty string is the same as none.
-        listed = " ".join(options) or "REGIONS=''"
-        return f"ALTER PLACEMENT POLICY {quoted(self.name.text)} {listed};"
 
 
 class LabelConstraint(Struct, frozen=True, order=True):

@@ -55,7 +55,7 @@ def test_foreign_keys_are_inline_and_have_unique_names() -> None:
 def test_only_referenced_placement_policies_are_exported() -> None:
     policies = [
         {"id": 1, "name": name_of("near"), "regions": "eu,us", "followers": 4, "state": 5},
-        {"id": 2, "name": name_of("unused"), "regions": "eu"},
+        {"id": 2, "name": name_of("unused"), "regions": "eu", "state": 5},
     ]
     of = table("t", policy_ref_info={"id": 1, "name": name_of("near")})
     texts = SchemaFiles([SHOP], [of], [json.dumps(each).encode() for each in policies]).texts
