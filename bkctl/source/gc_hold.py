@@ -1,4 +1,4 @@
-"""Set a service GC safe point in PD to protect the versions that this and the next backup need.
+"""Set a service GC safe point in PD to protect the versions that a read or a later backup needs.
 
 A service safe point limits the cluster's GC safe point until its TTL expires. PD rejects one that
 the cluster has already passed. So once PD accepts it, GC has removed no later versions, and a store
@@ -31,7 +31,7 @@ _PD_SECONDS = 10.0
 # PD counts whole seconds.
 _MARGIN_SECONDS = 2.0
 _CANNOT_SET_SAFE_POINT_WARNING = (
-    "cannot set a service GC safe point, so GC may remove versions that the next backup needs"
+    "cannot set a service GC safe point, so GC may remove versions that are still needed"
 )
 
 
@@ -45,19 +45,21 @@ def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
             "base backup to compare with. Take a full backup (--start-ts 0)"
         )
     if safe_point > end_ts:
-        raise GcPassedError(
+        error = GcPassedError(
             f"the GC safe point {safe_point_text} is later than --end-ts {end_ts} "
             f"({format_ts(end_ts)}), so GC may have removed versions that the backup needs. "
             "Specify a later --end-ts"
         )
+        error.safe_point = safe_point
+        raise error
 
 
 class GcHold:
-    """A context manager that sets a service GC safe point in PD to protect a backup from GC.
+    """A context manager that sets a service GC safe point in PD to protect a read from GC.
 
     Call `reserve` before the stores are opened, and `begin` once the time range is final. After
     `begin`, the safe point expires `seconds` after the `with` statement ends, by PD's clock; before
-    it, there is nothing to resume, so the safe point is removed. If PD cannot set it, the backup
+    it, there is nothing to resume, so the safe point is removed. If PD cannot set it, the read
     continues unprotected and `notify` receives a warning.
     """
 
@@ -213,7 +215,7 @@ class GcHold:
             self._hold()
         except UsageError as e:
             raise ClusterError(
-                f"the backup's service GC safe point expired in PD and cannot be set again: {e}"
+                f"the service GC safe point expired in PD and cannot be set again: {e}"
             ) from None
 
     def move_on(self) -> None:
@@ -249,5 +251,5 @@ class GcHold:
                 if not self._ended.is_set():
                     self._notify(
                         f"cannot renew the service GC safe point in PD: {e}. If this lasts, GC "
-                        "may remove versions that the backup needs; check that PD is reachable"
+                        "may remove versions that are being read; check that PD is reachable"
                     )

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.incremental import service_safe_point as gc_hold
 from bkctl.errors import ClusterError, UsageError
+from bkctl.source import gc_hold
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import HELD_SECONDS, GcHold
 from bkctl.tikv import settled_tso
@@ -104,5 +104,5 @@ def test_backup_continues_if_pd_serves_only_http(
     with fake_pd(answering(b'{"gc_safe_point": 1}')) as pd:
         done = bkctl(*arguments, "--storage", tmp_path / "r", "--pd", pd.address)
     assert done.code == 0, done.stderr
-    assert "so GC may remove versions that the next backup needs: " in done.stderr
+    assert "so GC may remove versions that are still needed: " in done.stderr
     assert "so this machine's clock is used: " in done.stderr

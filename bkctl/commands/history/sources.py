@@ -16,7 +16,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.region_map import region_map_loader
+from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.time_range import check_clock
@@ -25,10 +25,8 @@ from bkctl.errors import GcPassedError, UsageError
 from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
-    from bkctl.cluster.regions import RecordSource
     from bkctl.history.model import History
     from bkctl.history.sources.cluster import ClusterHistory
-    from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.repository.log.backup import LogBackup
     from bkctl.source.model.request import SourceRequest
 
@@ -181,18 +179,12 @@ def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest
     first, *others = sources.access.openings(sources.db, store_id=store_id)
     if end_ts is None:
         check_clock(each.path for each in (first, *others))
-
-    def load_regions(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
-        # Count all records: stopping early would terminate the process that reads them.
-        has_regions = sum(1 for _ in source.region_records())
-        return region_map_loader("store" if has_regions else "none", store_id)(source)
-
     return SourceRequest(
         source=first,
         others=tuple(others),
         chooses=True,
         allow_minority=sources.access.allow_minority,
-        load_regions=load_regions,
+        load_regions=own_regions_loader(store_id),
         scope=Scope(0),
         store_id=store_id,
         gc_safe_point=sources.gc_safe_point,

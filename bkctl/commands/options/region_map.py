@@ -75,6 +75,22 @@ def region_map_loader(
     return load
 
 
+def own_regions_loader(
+    store_id: int | None,
+) -> Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]:
+    """Return a function that lists a store's Regions from its own metadata.
+
+    A plain RocksDB directory has no Region metadata, and gets one Region that covers all keys.
+    """
+
+    def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
+        # Count all records: stopping early would terminate the process that reads them.
+        has_regions = sum(1 for _ in source.region_records())
+        return load_region_map("store" if has_regions else "none", source, store_id)
+
+    return load
+
+
 def load_region_map(
     choice: str,
     source: RecordSource | None,

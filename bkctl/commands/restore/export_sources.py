@@ -12,13 +12,12 @@ from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.region_map import region_map_loader
+from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.cluster.regions import RecordSource
     from bkctl.commands.options.encryption import Encryption
     from bkctl.commands.options.log_backup import LogOptions
     from bkctl.commands.options.raw_kv import RawOfVersion
@@ -28,10 +27,9 @@ if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
-    from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.security import Tls
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import RegionMapLoader, SourceRequest
+    from bkctl.source.model.request import SourceRequest
 
 
 @contextlib.contextmanager
@@ -156,7 +154,7 @@ def stores_to_read(
         others=tuple(others),
         chooses=True,
         allow_minority=access.allow_minority,
-        load_regions=_regions(store_id),
+        load_regions=own_regions_loader(store_id),
         scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
         store_id=store_id,
         jobs=request.jobs,
@@ -194,21 +192,6 @@ def with_running_cluster(
         resolve_locks=True,
         wait_locks=Timeout(DEFAULT_LOCK_WAIT_SECONDS),
     )
-
-
-def _regions(store_id: int | None) -> RegionMapLoader:
-    """Return a function that lists the Regions of a TiKV store, using the store's own metadata.
-
-    For a plain RocksDB directory, which has no Region metadata, the function returns one Region
-    that covers all keys.
-    """
-    by_store, single_region = region_map_loader("store", store_id), region_map_loader("none")
-
-    def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
-        # Count all records: stopping early would terminate the process that reads them.
-        return (by_store if sum(1 for _ in source.region_records()) else single_region)(source)
-
-    return load
 
 
 def open_store_contents(

@@ -19,11 +19,13 @@ from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.cluster_scan import ClusterScan
-from bkctl.history.sources.safe_point import check_safe_point, holding_gc
+from bkctl.history.sources.safe_point import check_safe_point, hold_history
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
+from bkctl.source.dispatch.resolve_locks import OnlineCluster
+from bkctl.source.gc_hold import GcHold
 from bkctl.source.plan.tidb_safe_point import parse_time
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
@@ -204,7 +206,8 @@ def cluster_history(
         if settled is None:
             raise ClusterError(f"--pd {endpoints}: cannot read changes without a timestamp from PD")
         end_ts, notes = limit_end(start_ts, end_ts, settled.ts)
-        with holding_gc(pd, start_ts, notify):
+        with GcHold(OnlineCluster(endpoints, tls), 0, notify) as hold:
+            hold_history(hold, pd.cluster_id, start_ts)
             history = ClusterHistory(pd, start_ts, end_ts, notes, notify, work_dir)
             check_safe_point(history.tidb_safe_point(), start_ts)
             yield history

@@ -2,18 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import threading
-import uuid
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
-
 from bkctl.codec.tso import format_ts
-from bkctl.errors import ClusterError, GcPassedError
-from bkctl.source.gc_hold import HELD_SECONDS
-
-if TYPE_CHECKING:
-    from bkctl.tikv.pd import PdClient
+from bkctl.errors import GcPassedError
+from bkctl.source.gc_hold import GcHold
 
 
 def check_safe_point(safe_point: int | None, start_ts: int) -> None:
@@ -28,40 +19,10 @@ def check_safe_point(safe_point: int | None, start_ts: int) -> None:
         raise error
 
 
-@contextlib.contextmanager
-def holding_gc(pd: PdClient, start_ts: int, notify: Callable[[str], None]) -> Iterator[None]:
-    """Keep a service GC safe point at `start_ts` during the block.
-
-    Raise GcPassedError if it is too late for that. If a renewal fails, `notify` receives a warning;
-    the reader finds out whether GC has advanced by checking PD's safe point after it has read.
-    """
-    service, ended = f"bkctl-{uuid.uuid4()}", threading.Event()
-
-    def renew() -> None:
-        while not ended.wait(HELD_SECONDS / 3):
-            try:
-                pd.hold_gc(service, start_ts, HELD_SECONDS)
-            except ClusterError as e:
-                if not ended.is_set():
-                    notify(
-                        f"cannot renew the service GC safe point in PD: {e}. If this lasts, GC "
-                        "may remove the versions that are being read; check that PD is reachable"
-                    )
-
-    check_safe_point(pd.gc_safe_point(), start_ts)
-    check_safe_point(pd.hold_gc(service, start_ts, HELD_SECONDS), start_ts)
-    thread = threading.Thread(target=renew, daemon=True, name="gc-hold")
-    thread.start()
+def hold_history(hold: GcHold, cluster_id: int, start_ts: int) -> None:
+    """Keep GC from the versions since `start_ts`; raise GcPassedError if it is too late."""
     try:
-        yield
-    finally:
-        ended.set()
-        with pd.ending():
-            thread.join()
-        try:
-            pd.hold_gc(service, start_ts, 0)
-        except ClusterError as e:
-            notify(
-                f"cannot remove the service GC safe point, which expires in {HELD_SECONDS} s: "
-                f"{e}. No action is needed"
-            )
+        hold.begin(cluster_id, 0, start_ts)
+    except GcPassedError as e:
+        check_safe_point(e.safe_point, start_ts)
+        raise

@@ -14,7 +14,7 @@ from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import LowSpaceError, ShortageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas
 from bkctl.history.sources.cluster_locks import ClusterLocks
-from bkctl.history.sources.safe_point import check_safe_point, holding_gc
+from bkctl.history.sources.safe_point import check_safe_point, hold_history
 from bkctl.history.sources.store_snapshots import StoreSnapshots
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
@@ -23,6 +23,7 @@ from bkctl.mvcc.format.lock import BlockedError, BlockingLock
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.directory.manifest import RECORD_NAME
+from bkctl.source.gc_hold import GcHold
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
@@ -222,7 +223,7 @@ def store_history(
     with contextlib.ExitStack() as stack:
         if cluster is not None and settled is not None:
             pd = stack.enter_context(PdClient(cluster.pd, cluster.tls))
-            stack.enter_context(holding_gc(pd, start_ts, notify))
+            hold_history(stack.enter_context(GcHold(cluster, 0, notify)), 0, start_ts)
         request = replace(request, scope=Scope(limit, start_ts), cluster=cluster if pd else None)
         history = StoreHistory(request, pd, notify, wants_all=end_ts is None and not is_live)
         stack.callback(history.close)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import StoreReads
-from bkctl.store.db.database import Database
-from bkctl.store.db.open_database import open_database
 from bkctl.store.scan.table_cache import Tables
+from bkctl.store.snapshot.probe_process import Inspector
 
 _LARGE, _SMALL = 64 << 20, 256 << 10
 
@@ -24,7 +23,7 @@ class Estimates:
         self._reads = reads
         self._file_sizes = Sizes(reads.files, reads.blobs)
         self._tables: Tables | None = None
-        self._database: Database | None = None
+        self._inspector: Inspector | None = None
 
     def of(self, brange: BackupRange) -> int:
         """Return the approximate size of a key range in bytes."""
@@ -36,11 +35,11 @@ class Estimates:
         return self._record_bytes(lower, upper) if found < _SMALL else found
 
     def close(self) -> None:
-        """Close the SST files and the database that were opened for estimates."""
-        for each in (self._tables, self._database):
+        """Close the SST files and stop the subprocess that were needed for estimates."""
+        for each in (self._tables, self._inspector):
             if each is not None:
                 each.close()
-        self._tables = self._database = None
+        self._tables = self._inspector = None
 
     def _block_bytes(self, family: str, lower: bytes, upper: bytes) -> int:
         """Return the total size of the SST blocks that may contain keys in `[lower, upper)`."""
@@ -58,11 +57,7 @@ class Estimates:
 
     def _record_bytes(self, lower: bytes, upper: bytes) -> int:
         """Scan `[lower, upper)`, and return the total size of its keys and values."""
-        if self._database is None:
-            self._database = open_database(self._reads.view.db_dir, self._reads.view.source)
-        found = 0
-        for family in ("write", "default"):
-            scan = self._database.scan_columns(family, lower, upper)
-            while (read := scan.take()) is not None:
-                found += sum(int(each.lengths.sum()) for each in read)
-        return found
+        if self._inspector is None:
+            self._inspector = Inspector()
+            self._inspector.open(self._reads.view.db_dir, self._reads.view.source)
+        return sum(self._inspector.size(family, lower, upper) for family in ("write", "default"))

@@ -73,6 +73,14 @@ class _AskMissing(_SnapshotRequest, frozen=True):
     keys: tuple[bytes, ...]
 
 
+class _AskSize(_SnapshotRequest, frozen=True):
+    """A request for the total size of the keys and values in a key range of a column family."""
+
+    family: str
+    lower: bytes
+    upper: bytes
+
+
 class Inspector:
     """Queries one store snapshot through a subprocess that runs until `close`."""
 
@@ -103,6 +111,10 @@ class Inspector:
         """Return those of `keys` that do not exist in a column family."""
         (found,) = self._ask(_AskMissing(self._db_dir, self._source, family, tuple(keys)))
         return cast("tuple[bytes, ...]", found)
+
+    def size(self, family: str, lower: bytes, upper: bytes) -> int:
+        """Scan a column family in `[lower, upper)`, and return the bytes of its keys and values."""
+        return sum(self._ask(_AskSize(self._db_dir, self._source, family, lower, upper)))
 
     def rest(self) -> None:
         """Stop the subprocess without waiting; a later query starts a new one."""
@@ -151,7 +163,7 @@ class _RequestHandler:
         self._snapshot: _SnapshotRequest | None = None
         self._database: Database | None = None
 
-    def __call__(self, request: _AskFacts | _AskRecords | _AskMissing) -> Iterator[Any]:
+    def __call__(self, request: _AskFacts | _AskRecords | _AskMissing | _AskSize) -> Iterator[Any]:
         database = self._opened(_SnapshotRequest(request.db_dir, request.source))
         if isinstance(request, _AskRecords):
             database.require(request.family)
@@ -160,6 +172,10 @@ class _RequestHandler:
                 for key, value in records:
                     self._check_size(request.family, key, value)
                 yield records
+        elif isinstance(request, _AskSize):
+            columns = database.scan_columns(request.family, request.lower, request.upper)
+            while (read := columns.take()) is not None:
+                yield sum(int(each.lengths.sum()) for each in read)
         elif isinstance(request, _AskMissing):
             family = request.family
             yield tuple(key for key in request.keys if not database.has(family, key))
