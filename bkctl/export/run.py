@@ -62,20 +62,20 @@ def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
     """Return the report for a dry run of an export: the tables and their estimated sizes."""
     sizes: dict[str, int] = {}
     pairs = "" if contents.tables.pairs is None else contents.tables.pairs.stem
-    for brange in contents.ranges:
+    for brange in contents.source.ranges:
         table = contents.tables.by_id.get(table_of(brange.raw_start_key) or 0)
         name = pairs if table is None else table.stem
         parts = [brange]
         if table is None and contents.tables.has_schemas:
             parts = list(_without_schemas(brange))
-        sizes[name] = sizes.get(name, 0) + sum(map(contents.size_of, parts))
+        sizes[name] = sizes.get(name, 0) + sum(map(contents.source.size_of, parts))
     counts = [
         TableCounts(each.database, each.name, size=sizes.get(each.stem, 0))
         for each in _all_tables(contents.tables)
         if each is not contents.tables.pairs or sizes.get(pairs)
     ]
     report = _report(request, contents, counts)
-    return replace(report, is_planned=True, failures=tuple(contents.refused))
+    return replace(report, is_planned=True, failures=tuple(contents.source.refused))
 
 
 def _without_schemas(brange: BackupRange) -> Iterator[BackupRange]:
@@ -190,12 +190,14 @@ class _ExportRun:
         self, executor: Executor, wide: Wide, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
         contents, request = self._contents, self._request
-        finished = self._destination.keep_finished(contents.ranges, contents.has_plain_keys, wide)
+        finished = self._destination.keep_finished(
+            contents.source.ranges, contents.source.scope.has_plain_keys, wide
+        )
         files = [file for record in finished for file in record.files]
         tables = [
             replace(
                 each,
-                model=with_read_time(each.model, contents.end_ts),
+                model=with_read_time(each.model, contents.source.scope.end_ts),
                 wide=wide.get(each.model.id, each.wide),
             )
             for each in contents.tables.tables
@@ -217,7 +219,10 @@ class _ExportRun:
                     rate_limit=request.rate_limit,
                     specify=specify,
                 ),
-                [finished_span(record, contents.has_plain_keys) for record in finished],
+                [
+                    finished_span(record, contents.source.scope.has_plain_keys)
+                    for record in finished
+                ],
                 RunContext(executor, self._listener, self._is_cancelled, notify),
             )
         return result, [*files, *result.files]
@@ -306,7 +311,7 @@ def _report(
 ) -> ExportReport:
     return ExportReport(
         to=str(request.to),
-        end_ts=contents.end_ts,
+        end_ts=contents.source.scope.end_ts,
         file_format=request.file_format,
         tables=tuple(counts),
         notes=(
@@ -327,7 +332,7 @@ def _report(
 
 def _table_notes(contents: Contents) -> Iterator[str]:
     for table in contents.tables.tables:
-        for note in (*table.notes, *describe_read_time(table.model, contents.end_ts)):
+        for note in (*table.notes, *describe_read_time(table.model, contents.source.scope.end_ts)):
             yield f"table {table.shown_name}: {note}"
 
 

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.tables import ExportedTables
 from bkctl.source.worker.messages import BackupTask
-
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
-    from bkctl.storage.url import StorageSpec
 
 
 class ExportSettings(BackupTask, frozen=True):
@@ -24,8 +19,6 @@ class ExportSettings(BackupTask, frozen=True):
     - `first_number`: the number that the first key range gets in the names of its files.
     - `time_zone`: the time zone in which TIMESTAMPs are written; UTC if it is empty.
     - `skips_damaged`: skip and list corrupt rows instead of failing.
-    - `chain`: the names of the source backups, oldest first; empty if stores are read.
-    - `chain_storage`, `chain_cipher`: the location and encryption of these backups.
     """
 
     tables: Path = Path()
@@ -36,9 +29,6 @@ class ExportSettings(BackupTask, frozen=True):
     time_zone: str = ""
     key_format: ExportKeyFormat = ExportKeyFormat.HEX
     skips_damaged: bool = False
-    chain: tuple[str, ...] = ()
-    chain_storage: StorageSpec | None = None
-    chain_cipher: Cipher | None = None
 
     @property
     def sums_keys(self) -> bool:

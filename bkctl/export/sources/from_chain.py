@@ -4,65 +4,39 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, partial
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.codec.memcomparable import encode
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
-from bkctl.export.sources.source import tables_to_export
-from bkctl.export.sources.task import ExportTask
-from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
-from bkctl.regions.plan import BackupRange
-from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
-from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.export.sources.source import Contents, tables_to_export
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
-from bkctl.repository.read.repaired_chain import Repairs
-from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.split_ranges import Sizes, balance
-from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
-from bkctl.source.model.range_progress import Span, subtract_spans
-from bkctl.sst.write.writer import Compression
-from bkctl.storage.limit import RateLimit
+from bkctl.source.scan.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.datadir.store_ident import has_plain_keys
-from bkctl.store.format.manifest import LiveFile
-from bkctl.tidb.tablecodec import META, TablePart, table_of
+from bkctl.tidb.tablecodec import TablePart, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_WRITE, _DEFAULT = "write", "default"
 
-
-class ChainContents:
-    """A backup chain as the source of an export: lists the tables and key
-    ranges, and exports them.
-    """
-
-    minority: tuple[int, ...] = ()
-    refused: tuple[RangeFailure, ...] = ()
-    lost: tuple[str, ...] = ()
+class ChainContents(Contents):
+    """The tables of a backup chain."""
 
     def __init__(
         self,
         spec: StorageSpec,
         reader: ChainReader,
         request: ExportRequest,
-        cipher: Cipher | None,
         salvage: ChainSalvage | None = None,
     ) -> None:
         """Select the tables and key ranges to export from the backup chain that `reader` reads.
@@ -71,18 +45,13 @@ class ChainContents:
 
         Raise UsageError if the chain does not have the requested data.
         """
-        self._spec, self._request, self._cipher = spec, request, cipher
-        meta = reader.newest[1]
-        self.backups, self.end_ts = reader.backups, reader.end_ts
-        self._is_raw, self._api_version = meta.is_raw_kv, meta.api_version
-        self.has_plain_keys = has_plain_keys(self._is_raw, self._api_version)
+        self._spec, self._request = spec, request
+        meta, is_raw = reader.newest[1], reader.newest[1].is_raw_kv
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         with advising_skip_damaged(is_set=salvage is not None):
-            read_own = (
-                Schemas if self._is_raw else partial(schemas_at_end, schema_reader, request.tables)
-            )
-            schemas = choose_schemas(request, read_own, meta.cluster_id, self.end_ts)
-        is_own = not self._is_raw and request.borrowed is None
+            read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
+            schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
+        is_own = not is_raw and request.borrowed is None
         damaged_schemas = reader.damaged(SCHEMA_KEYS) if is_own and schemas.databases else []
         if lost_schemas or damaged_schemas:
             schemas = replace(schemas, may_lack_tables=True)
@@ -94,99 +63,47 @@ class ChainContents:
                 f"({lost_schemas[0].reason}) and backupmeta has none; omit --filter"
             )
         self.tables, self.databases = tables_to_export(
-            schemas, request, is_raw=self._is_raw, api_version=self._api_version
+            schemas, request, is_raw=is_raw, api_version=meta.api_version
         )
-        self.schemas = schemas
-        families = {file_column_family(file) for file in reader.files}
-        self._family = min(families, default=_DEFAULT) if self._is_raw else _WRITE
-        self._files = [_to_live_file(file, self.has_plain_keys) for file in reader.files]
-        self.settings = {
-            "backups": list(self.backups),
-            "end_ts": self.end_ts,
-            "sha256": reader.sha256,
-        }
-        self.notes = reader.all_warnings
-        self.notes += self._gaps(reader)
-        keys = self.tables.keys & reader.coverage.complete_keys
-        self.ranges = [_to_backup_range(each, self.has_plain_keys) for each in keys.ranges]
-        self._repairs: Repairs | None = None
-        if salvage is not None:
-            self._skip_damaged(salvage, keys, lost_schemas)
-        # All damage that was skipped in a log is listed, also that of system tables.
-        doubted = keys if reader.is_partial else ALL_KEYS
-        self.lost += tuple(
-            self._names.describe(each, "uncertain keys") for each in reader.uncertain(doubted)
-        )
-
-    @cached_property
-    def _names(self) -> TablesByKey:
-        return TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
-
-    def _skip_damaged(self, salvage: ChainSalvage, keys: KeySet, lost_schemas: list[Loss]) -> None:
-        """Repair the damaged files that have `keys`, and list the keys that are lost."""
-        losses = [
+        self.schemas, self.backups = schemas, reader.backups
+        self.notes = [*reader.all_warnings, *self._gaps(reader)]
+        unknown = (
             Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
             for each in lost_schemas
-        ]
-        losses += salvage.examine(keys - SCHEMA_KEYS if lost_schemas else keys)
-        losses.sort(key=lambda each: each.keys.start_key)
-        self.lost = tuple(map(self._names.describe, losses))
-        self.notes += salvage.warnings
-        self._repairs = salvage.repairs
-        if losses:
+        )
+        self.source = source = replace(
+            plan_chain(spec, reader, self.tables.keys, salvage, unknown),
+            jobs=request.jobs,
+            piece_size=PIECE_SIZE,
+            work_dir=request.work_dir,
+        )
+        self.notes += [] if salvage is None else salvage.warnings
+        names = TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
+        self.lost = tuple(
+            names.describe(Loss(each.keys, each.reason), what)
+            for what, ranges in (("keys", source.lost), ("uncertain keys", source.uncertain))
+            for each in ranges
+        )
+        self.settings = {
+            "backups": list(self.backups),
+            "end_ts": reader.end_ts,
+            "sha256": reader.sha256,
+        }
+        if source.lost:
             # A resumed export must not keep files that were written with other keys missing.
-            bounds = [(each.keys.start_key, each.keys.end_key) for each in losses]
+            bounds = [(each.keys.start_key, each.keys.end_key) for each in source.lost]
             self.settings["lost_keys"] = hashlib.sha256(repr(bounds).encode()).hexdigest()
-
-    def size_of(self, brange: BackupRange) -> int:
-        return self._sizes.of(brange)
-
-    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
-        executor, name = context.executor, output.name
-        remaining = list(subtract_spans(self.ranges, finished))
-        ranges = balance(remaining, self._files, self._request.jobs, PIECE_SIZE)
-        with output.staging(self._request.work_dir) as staging:
-            to = output.spec
-            if output.rate_limit is not None:
-                limit = RateLimit(output.rate_limit, staging / "rate-limit")
-                to = replace(to, rate_limit=limit)
-            task = ExportTask(
-                views=(),
-                start_ts=0,
-                end_ts=self.end_ts,
-                is_raw=self._is_raw,
-                family=self._family,
-                compression=Compression(),
-                sst_max_size=0,
-                storage=to,
-                name=name,
-                staging=staging,
-                api_version=self._api_version,
-                chain=self.backups,
-                chain_storage=self._spec,
-                chain_cipher=self._cipher,
-                chain_repairs=self._repairs,
-            )
-            context.listener.started(len(ranges), None, executor.staff(len(ranges)))
-            try:
-                shares = FairShares(ranges, executor, self.size_of)
-                run = BackupRun(
-                    executor,
-                    output.specify(task),
-                    shares,
-                    context.listener,
-                    is_cancelled=context.is_cancelled,
-                )
-                return run.run()
-            finally:
-                context.listener.finished()
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """Yield a message for each table or key range to export that the backup chain is missing.
 
         Raise UsageError instead, unless `--allow-gaps` is set.
         """
-        missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.complete_keys
+        wanted = self.tables.keys & reader.coverage.scope
+        if reader.newest[1].is_raw_kv:
+            # RawKV data has no tables that could reach beyond the backup's own key range.
+            wanted &= reader.chain.links[-1].window
+        missing = wanted - reader.coverage.complete_keys
         gap_messages = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
         if gap_messages and not self._request.allow_gaps:
             count_of_others = (
@@ -198,10 +115,6 @@ class ChainContents:
                 f"{filter_advice}pass --allow-gaps to export the available data"
             )
         yield from gap_messages
-
-    @cached_property
-    def _sizes(self) -> Sizes:
-        return Sizes(self._files, ())
 
 
 @contextlib.contextmanager
@@ -228,7 +141,7 @@ def chain_contents(
             if request.skips_damaged
             else contextlib.nullcontext()
         ) as salvage:
-            yield ChainContents(spec, reader, request, cipher, salvage)
+            yield ChainContents(spec, reader, request, salvage)
 
 
 def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:
@@ -250,24 +163,3 @@ def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iter
             yield f"table {table.shown_name}: {what} in backup {backup}"
     if others:
         yield f"keys {KeySet(tuple(others))} are not in backup {backup}"
-
-
-def _to_backup_range(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
-    start, end = keys.start_key, keys.end_key
-    if not has_plain_keys:
-        start, end = encode(start) if start else b"", encode(end) if end else b""
-    region = Region(table_of(keys.start_key) or 0, start, end, RegionEpoch(0, 0))
-    return BackupRange(region, start, end, has_plain_keys)
-
-
-def _to_live_file(file: BackupFile, has_plain_keys: bool) -> LiveFile:
-    """Convert the metadata of a backup's SST file to the form that describes a store's SST file.
-
-    This lets an export estimate the sizes of key ranges in a backup with the code used for stores.
-    """
-    first = DATA_PREFIX + file.start_key
-    if not has_plain_keys:
-        # A file that starts before TiDB's meta keys usually contains only meta keys.
-        start = META if file.start_key < META < file.end_key else file.start_key
-        first = DATA_PREFIX + encode(start) + bytes(TS_SIZE)
-    return LiveFile(0, _WRITE, 1, file.size, first, first, 0)

@@ -17,9 +17,8 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
-from bkctl.export.sources.source import tables_to_export
+from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
-from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext
@@ -30,11 +29,10 @@ from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import Regions, may_have_schemas_in
 from bkctl.source.plan.damaged_store import digest_of_keys
-from bkctl.source.plan.estimates import Estimates
 from bkctl.source.plan.gc_passed import accept_gc_passed
 from bkctl.source.plan.recovery_point import with_store_states
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
-from bkctl.source.scan.run import scan_plan
+from bkctl.source.scan.planned import PlannedStores
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -46,10 +44,10 @@ _RAW_KEYS = DATA_PREFIX + b"r"
 _RAW_KEYS_END = DATA_PREFIX + b"s"
 
 
-class StoreContents:
-    """TiKV stores as the source of an export: lists the tables and key ranges, and exports them."""
+class StoreContents(Contents):
+    """The tables of TiKV stores."""
 
-    backups: tuple[str, ...] = ()
+    source: PlannedStores
 
     def __init__(self, export: ExportRequest, source: StoreSource) -> None:
         """Select the tables and key ranges to export from the stores.
@@ -80,7 +78,6 @@ class StoreContents:
         self._is_now = export.is_now
         if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
-        self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = replace(source.reading(scope), may_omit=request.source.salvages)
         read = source.plan(job, found)
         self._planned_losses = self.lost = (
@@ -90,26 +87,20 @@ class StoreContents:
         )
         self.notes += read.repairs
         self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
-        self.minority, self.refused = read.minority, read.refused
-        self._job, self._read = job, with_store_states(job, read)
-        self.ranges = self._read.ranges
-        self._estimates = [Estimates(each) for each in read.reads]
+        self.minority, self._stores = read.minority, job.stores
+        self.source = PlannedStores(job, with_store_states(job, read))
         self.settings = {
             "stores": sorted(source.ident.store_id for source in stores.sources),
             "cluster_id": stores.ident.cluster_id,
-            "end_ts": self.end_ts,
+            "end_ts": scope.end_ts,
         }
         if read.lost or read.uncertain:
             # A resumed export must not keep files that were written with other keys missing.
             self.settings["lost_keys"] = digest_of_keys((*read.lost, *read.uncertain))
 
-    def size_of(self, brange: BackupRange) -> int:
-        return self._estimates[brange.view].of(brange)
-
     def close(self) -> None:
         """Close the store files that were opened to estimate the sizes of key ranges."""
-        for each in self._estimates:
-            each.close()
+        self.source.close()
 
     def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the unfinished key ranges from the stores.
@@ -117,11 +108,11 @@ class StoreContents:
         When exporting stopped stores as of the current time, raise BkctlError if they have commits
         that are later than this machine's clock.
         """
-        result = scan_plan(self._job, self._read, output, finished, context)
+        result = self.source.scan(output, finished, context)
         self.lost = (*self._planned_losses, *self._lost(result.lost))
         self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
-            check_clock(self._job.stores, self.end_ts, result.newest_ts)
+            check_clock(self._stores, self.source.scope.end_ts, result.newest_ts)
         return result
 
     def _lost(self, lost: Iterable[UncoveredKeys], what: str = "keys") -> Iterator[str]:

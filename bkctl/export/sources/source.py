@@ -1,9 +1,8 @@
-"""Defines the interface shared by the two export sources: backup chains and stores."""
+"""Select the tables to export from a source, which is a backup chain or a set of stores."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -17,79 +16,39 @@ from bkctl.export.model.tables import (
     databases_of,
     pairs_as_table,
 )
-from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import Output
 from bkctl.source.model.range_progress import Span
+from bkctl.source.scan.planned import PlannedSource
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 
 
-class Contents(Protocol):
-    """The interface of an export's source, a backup chain or a set of stores.
+class Contents:
+    """A source with the tables that are selected from it; the subclasses select them.
 
-    It lists the tables and key ranges to export, and runs the export of those ranges.
+    - `databases`: the databases to write schema files for.
+    - `schemas`: the source's table definitions, and at least the placement policies of `tables`.
+    - `settings`: the values that identify the source, which must match when an export is resumed.
+    - `notes`: warnings for the user.
+    - `lost`: messages about the key ranges that are lost or uncertain.
+    - `backups`: the names of the backups in the chain, oldest first; empty if stores are read.
+    - `minority`: the IDs of the Regions for which the available stores have no Raft quorum.
     """
 
-    @property
-    def tables(self) -> ExportedTables:
-        """The tables to export, and the keys that belong to each."""
-
-    @property
-    def databases(self) -> Sequence[DatabaseInfo]:
-        """The databases to write schema files for."""
-
-    @property
-    def schemas(self) -> Schemas:
-        """The source's table definitions, and at least the placement policies
-        of exported tables.
-        """
-
-    @property
-    def refused(self) -> Sequence[RangeFailure]:
-        """The key ranges that planning already found impossible to export, each with the reason."""
-
-    @property
-    def ranges(self) -> Sequence[BackupRange]:
-        """The key ranges to read, in key order."""
-
-    @property
-    def end_ts(self) -> int:
-        """The timestamp as of which the data is exported."""
-
-    @property
-    def has_plain_keys(self) -> bool:
-        """Whether the source stores keys without memcomparable encoding and MVCC timestamp.
-
-        This is the case for RawKV data, except in API V2.
-        """
-
-    @property
-    def settings(self) -> Mapping[str, object]:
-        """The values that identify this source, which must match when an export is resumed."""
-
-    @property
-    def notes(self) -> Sequence[str]:
-        """The warnings about this export source to show to the user."""
-
-    @property
-    def backups(self) -> tuple[str, ...]:
-        """The names of the backups in the chain, oldest first; empty if stores are read."""
-
-    @property
-    def minority(self) -> tuple[int, ...]:
-        """The IDs of the Regions for which the available stores have no Raft quorum."""
-
-    @property
-    def lost(self) -> Sequence[str]:
-        """Messages about key ranges that are skipped because of corrupt files."""
-
-    def size_of(self, brange: BackupRange) -> int:
-        """Return the approximate size of a key range in the source, in bytes."""
+    source: PlannedSource
+    tables: ExportedTables
+    databases: Sequence[DatabaseInfo]
+    schemas: Schemas
+    settings: dict[str, object]
+    notes: list[str]
+    lost: tuple[str, ...]
+    backups: tuple[str, ...] = ()
+    minority: tuple[int, ...] = ()
 
     def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the key ranges that are not `finished`; return the files and the failed ranges."""
+        return self.source.scan(output, finished, context)
 
 
 def tables_to_export(

@@ -6,23 +6,16 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from bkctl.export.model.settings import ExportSettings
-from bkctl.export.sources.chain_view import ChainView
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
-    from bkctl.repository.read.repaired_chain import Repairs
     from bkctl.source.worker.messages import RangeOutput
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.store.db.database import Database
 
 
 class ExportTask(ExportSettings, frozen=True):
-    """A worker task that writes key ranges as CSV, SQL or Parquet files.
-
-    `chain_repairs` is set if a backup chain is read with `--skip-damaged`.
-    """
-
-    chain_repairs: Repairs | None = None
+    """A worker task that writes key ranges as CSV, SQL or Parquet files."""
 
     @property
     def reused_codec(self) -> str:
@@ -44,17 +37,3 @@ class ExportTask(ExportSettings, frozen=True):
         from bkctl.export.output.row_files import export_raw
 
         return export_raw(self, number, brange, database, saver, advance)
-
-    def note_current_store(self, view: int) -> None:
-        """Record which store this worker process is reading; `view` is the store's position in the
-        task.
-
-        Do nothing if the export reads backups instead of stores.
-        """
-        if not self.chain:
-            super().note_current_store(view)
-
-    def open_view(self, view: int) -> Database:
-        if self.chain_storage is None:
-            return super().open_view(view)
-        return ChainView(self.chain_storage, self.chain, self.chain_cipher, self.chain_repairs)

@@ -10,7 +10,6 @@ in chunks, with bounded memory.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -22,6 +21,7 @@ from bkctl.maintain.check.read_ahead import ReadAhead
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
@@ -76,36 +76,6 @@ def group_files_by_range(files: Sequence[BackupFile], is_raw: bool) -> list[tupl
 def _pair_key(file: BackupFile, number: int) -> tuple[bytes, bytes, str]:
     alone = "" if file.cf in (WRITE, DEFAULT) else file.cf
     return file.start_key, file.end_key, f"{alone}{number}"
-
-
-class HashingReader(RandomReader):
-    """A file reader that computes the file's SHA-256 as a side effect of reading it.
-
-    Bytes that were skipped or read out of order are read again when the hash is requested.
-    """
-
-    def __init__(self, reader: RandomReader) -> None:
-        self._reader = reader
-        self._hash = hashlib.sha256()
-        self._hashed = 0
-
-    @property
-    def size(self) -> int:
-        """The file's size in bytes."""
-        return self._reader.size
-
-    def read_at(self, offset: int, length: int) -> bytes:
-        data = self._reader.read_at(offset, length)
-        if offset <= self._hashed < offset + len(data):
-            self._hash.update(memoryview(data)[self._hashed - offset :])
-            self._hashed = offset + len(data)
-        return data
-
-    def digest(self) -> bytes:
-        """Read the rest of the file and return its SHA-256."""
-        while data := self.read_at(self._hashed, _CHUNK):
-            del data  # free the chunk before reading the next one
-        return self._hash.digest()
 
 
 class PairCheck:

@@ -9,33 +9,38 @@ A reader opens the files of one column family. Those of `write` identify every v
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
+from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.sst.format.file_reader import CachedReader, FileReader
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import SortedRun, Tables
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.storage.base import RandomReader, Storage
+    from bkctl.storage.base import RandomReader
+
+_FIRST_KEY = attrgetter("smallest_key")
 
 
 class _RecordLayer(Struct, frozen=True):
@@ -53,22 +58,9 @@ class ChainRecords:
     """
 
     def __init__(
-        self,
-        storage: Storage,
-        names: Iterable[str],
-        family: str,
-        cipher: Cipher | None,
-        repairs: Repairs | None = None,
+        self, chain: LoadedChain, family: str, cipher: Cipher | None, *, checks_hashes: bool = False
     ) -> None:
-        """Load the metadata of the backups in `names`, which are ordered oldest first.
-
-        With `repairs`, only the surviving data of a damaged chain is read.
-
-        Raise CorruptionError for a corrupt backup and UsageError for a missing one.
-        """
-        chain = load_chain(storage, list(names))
-        if repairs is not None:
-            chain = RepairedChain(chain, repairs)
+        """Prepare to read `chain`. With `checks_hashes`, files are hashed while they are read."""
         self._layers = [
             _RecordLayer(
                 backup.backup_dir,
@@ -81,18 +73,32 @@ class ChainRecords:
             )
             for backup, usable in zip(chain.backups, chain.coverage.usable, strict=True)
         ]
-        self._tables = _ChainTables(self._layers, family, cipher)
+        meta = chain.backups[-1].meta
+        self._is_plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
+        self._stored = _StoredFiles(self._layers, cipher, checks_hashes=checks_hashes)
+        self._tables = _ChainTables(self._layers, family, self._stored, is_plain=self._is_plain)
 
     def close(self) -> None:
         """Close the backup SST files that this reader has opened."""
         self._tables.close()
 
-    def scan(self, lower: bytes, upper: bytes) -> ChainScan:
+    def scan(self, lower: bytes, upper: bytes, reused_codec: str = "") -> ChainScan:
         """Start a batched scan of the backup chain over `[lower, upper)`, in key order.
 
-        The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix.
+        The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix. With
+        `reused_codec`, the records come with their blocks, for an SST writer with that codec.
         """
-        return ChainScan(self._tables, list(self._subranges(lower, upper)))
+        return ChainScan(self._tables, list(self._subranges(lower, upper)), reused_codec)
+
+    def check_hashes(self, lower: bytes, upper: bytes) -> None:
+        """Raise CorruptionError unless the files of `[lower, upper)` have their recorded SHA-256.
+
+        After a scan of the range, this reads only the bytes that the scan did not need.
+        """
+        for first, end, levels in self._subranges(lower, upper):
+            for run in self._tables.runs_of(levels, first, end):
+                for file in run.files:
+                    self._stored.check_hash(file.name)
 
     def _subranges(
         self, lower: bytes, upper: bytes
@@ -101,8 +107,8 @@ class ChainRecords:
 
         Yield the lower key, the upper key and the backup indexes of each subrange.
         """
-        start = decode_data_key(lower) if lower > DATA_PREFIX else b""
-        keys = KeyRange(start, b"" if upper >= DATA_END else decode_data_key(upper))
+        start = self._raw_key(lower) if lower > DATA_PREFIX else b""
+        keys = KeyRange(start, b"" if upper >= DATA_END else self._raw_key(upper))
         within = [layer.usable.within(keys) for layer in self._layers]
         cuts = {each.start_key for own in within for each in own.ranges}
         cuts |= {each.end_key for own in within for each in own.ranges}
@@ -112,15 +118,22 @@ class ChainRecords:
             piece = KeyRange(first, end)
             levels = frozenset(n for n, own in enumerate(within) if own.has(piece))
             if levels:
-                yield (*_data_bounds(piece), levels)
+                yield (*to_data_bounds(first, end, self._is_plain), levels)
+
+    def _raw_key(self, data_key: bytes) -> bytes:
+        return data_key[len(DATA_PREFIX) :] if self._is_plain else decode_data_key(data_key)
 
 
 class ChainScan:
     """Scans key ranges of a backup chain in order, merging the backups that cover each range."""
 
     def __init__(
-        self, tables: _ChainTables, pieces: Sequence[tuple[bytes, bytes, frozenset[int]]]
+        self,
+        tables: _ChainTables,
+        pieces: Sequence[tuple[bytes, bytes, frozenset[int]]],
+        reused_codec: str,
     ) -> None:
+        self._reused_codec = reused_codec
         self._tables, self._subranges = tables, list(reversed(pieces))
         self._scan: MergedScan | None = None
 
@@ -134,7 +147,14 @@ class ChainScan:
                 if not self._subranges:
                     return None
                 lower, upper, self._tables.levels = self._subranges.pop()
-                self._scan = MergedScan(self._tables, self._tables.family, lower, upper, SCAN_CHUNK)
+                self._scan = MergedScan(
+                    self._tables,
+                    self._tables.family,
+                    lower,
+                    upper,
+                    SCAN_CHUNK,
+                    reused_codec=self._reused_codec,
+                )
             if (read := self._scan.take()) is not None:
                 return read[0], read[1].strings
             self._scan = None
@@ -164,13 +184,17 @@ class _ChainTables(Tables):
     in the chain.
     """
 
-    def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:
-        super().__init__(Path(), _StoredFiles(layers, cipher))
+    def __init__(
+        self, layers: Sequence[_RecordLayer], family: str, stored: _StoredFiles, *, is_plain: bool
+    ) -> None:
+        super().__init__(Path(), stored)
         self.family, self.levels = family, frozenset[int]()
         files: list[LiveFile] = []
+        self._by_level: list[list[LiveFile]] = []
         for level, layer in enumerate(layers):
+            count_before = len(files)
             for file in layer.files.values():
-                lower, upper = _data_bounds(file.keys)
+                lower, upper = to_data_bounds(file.keys.start_key, file.keys.end_key, is_plain)
                 # The newest layer has the greatest sequence number.
                 files.append(
                     _File(
@@ -184,40 +208,81 @@ class _ChainTables(Tables):
                         stored_as=_qualified_name(layer, file),
                     )
                 )
+            self._by_level.append(sorted(files[count_before:], key=_FIRST_KEY))
         self._files = {family: files}
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
-        runs = super().runs(family, lower, upper)
-        return [run for run in runs if run.files[0].level - 1 in self.levels]
+        return list(self.runs_of(self.levels, lower, upper))
+
+    def runs_of(self, levels: frozenset[int], lower: bytes, upper: bytes) -> Iterator[SortedRun]:
+        """Yield the files that overlap `[lower, upper)`, for each of the backups `levels`."""
+        for level in sorted(levels):
+            files = self._by_level[level]
+            first = bisect_right(files, lower, key=_FIRST_KEY)
+            while first and files[first - 1].largest_key > lower:
+                first -= 1
+            if found := files[first : bisect_left(files, upper, key=_FIRST_KEY)]:
+                yield SortedRun(tuple(found))
 
 
 class _StoredFiles(SnapshotFiles):
     """Opens the SST files of a backup chain by names of the form `backup/file`."""
 
-    def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
-        self._cipher = cipher
+    def __init__(
+        self, layers: Sequence[_RecordLayer], cipher: Cipher | None, *, checks_hashes: bool
+    ) -> None:
+        self._cipher, self._checks_hashes = cipher, checks_hashes
         self._by_name = {
             _qualified_name(layer, file): (layer.backup_dir, file)
             for layer in layers
             for file in layer.files.values()
         }
+        self._hashing: dict[str, HashingReader] = {}
+        self._is_valid: dict[str, bool] = {}
 
     def open(self, name: str) -> FileReader:
+        stored = source = self._open_stored(name)
+        if self._checks_hashes and name not in self._is_valid:
+            source = self._hashing[name] = HashingReader(stored)
+
+        def close() -> None:
+            self._hashing.pop(name, None)
+            stored.close()
+
+        return _StoredFile(plain_reader(source, self._by_name[name][1], self._cipher), close)
+
+    def check_hash(self, name: str) -> None:
+        """Raise CorruptionError if a file's SHA-256 differs from that in backupmeta."""
+        if name not in self._is_valid:
+            self._is_valid[name] = self._by_name[name][1].sha256 in (b"", self._digest(name))
+        if not self._is_valid[name]:
+            raise CorruptionError(f"{name}: the file's SHA-256 does not match backupmeta")
+
+    def _digest(self, name: str) -> bytes:
+        if (hashing := self._hashing.pop(name, None)) is not None:
+            return hashing.digest()
+        with self._open_stored(name) as stored:
+            return HashingReader(stored).digest()
+
+    def _open_stored(self, name: str) -> RandomReader:
         backup_dir, file = self._by_name[name]
-        return _StoredFile(backup_dir.open_file(file.name), file, self._cipher)
+        # One request opens and reads a small file.
+        end = file.size if file.size <= CachedReader.TAIL else 0
+        stored = backup_dir.open_file(file.name, end, file.size)
+        if file.size not in (0, stored.size):
+            stored.close()
+            raise CorruptionError(
+                f"{name}: the file has {stored.size} bytes, but backupmeta records "
+                f"{file.size}; the backup is corrupt"
+            )
+        return stored
 
 
 class _StoredFile(FileReader):
     """An open backup file that is decrypted as it is read."""
 
-    def __init__(self, stored: RandomReader, file: BackupFile, cipher: Cipher | None) -> None:
-        self._stored, self._reader = stored, plain_reader(stored, file, cipher)
-        if stored.size != file.size:
-            stored.close()
-            raise CorruptionError(
-                f"{file.name}: the file has {stored.size} bytes, but backupmeta records "
-                f"{file.size}; the backup is corrupt"
-            )
+    def __init__(self, reader: RandomReader, close: Callable[[], None]) -> None:
+        self._reader, self._close = reader, close
 
     @property
     def size(self) -> int:
@@ -227,9 +292,4 @@ class _StoredFile(FileReader):
         return self._reader.read_at(offset, length)
 
     def close(self) -> None:
-        self._stored.close()
-
-
-def _data_bounds(keys: KeyRange) -> tuple[bytes, bytes]:
-    end = DATA_PREFIX + encode(keys.end_key) if keys.end_key else DATA_END
-    return DATA_PREFIX + encode(keys.start_key), end
+        self._close()

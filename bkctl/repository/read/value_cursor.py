@@ -13,6 +13,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import NotFoundError, Storage
@@ -25,8 +26,9 @@ class ChainValues:
 
     def __init__(self, storage: Storage, chain: ChainReader) -> None:
         self._chain = chain
-        self._writes = ChainRecords(storage, chain.backups, "write", chain.cipher)
-        self._values = ChainRecords(storage, chain.backups, "default", chain.cipher)
+        loaded = load_chain(storage, chain.backups)
+        self._writes = ChainRecords(loaded, "write", chain.cipher)
+        self._values = ChainRecords(loaded, "default", chain.cipher)
 
     def cursor(self, end: bytes) -> ValueCursor:
         """Return a cursor for raw user keys below `end`, which is unbounded if it is empty."""

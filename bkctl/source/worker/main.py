@@ -24,6 +24,7 @@ from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
     BackupTask,
@@ -81,7 +82,9 @@ class _Opened:
             # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
             while len(self._databases) >= _MAX_VIEWS:
                 self._databases.pop(next(iter(self._databases))).close()
-            self._databases[view] = task.open_view(view)
+            self._databases[view] = (
+                task.open_view(view) if task.chain is None else ChainView(task.chain, task)
+            )
         return self._databases[view], self._storage, self._saver
 
     def base(self) -> BaseChain:
@@ -308,9 +311,12 @@ class JobRun:
             files: list[PendingFile] = []
             if not is_unchanged:
                 bypass = _opened.bypass(self.task, brange.view)
-                files = self._ranges.backup(
-                    place, database, saver, advance, decider, decided, bypass
+                write = partial(
+                    self._ranges.backup, place, database, saver, advance, decider, decided, bypass
                 )
+                if isinstance(database, ChainView):
+                    write = partial(database.checked, brange, write, saver)
+                files = write()
         except BkctlError as e:
             if isinstance(e, CancelledError):
                 raise

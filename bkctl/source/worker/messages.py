@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
+    from bkctl.repository.read.repaired_chain import Repairs
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.write.writer import Compression
     from bkctl.storage.url import StorageSpec
@@ -45,6 +46,25 @@ class StoreSnapshotRef(Struct, frozen=True):
     store_id: int
     deciding_dir: Path
     place: str = ""
+
+
+class ChainRef(Struct, frozen=True):
+    """The information that a worker process needs to read a backup chain in place of a store.
+
+    - `names`: the backups, oldest first.
+    - `repairs`: how to read only the surviving data of a damaged chain.
+    - `store_id`: the ID for the names of new backup files.
+    - `checks_hashes`: whether a range also fails if the SHA-256 of one of its files is wrong.
+    - `advice`: the remedy to name in errors about corrupt or missing files.
+    """
+
+    storage: StorageSpec
+    names: tuple[str, ...]
+    cipher: Cipher | None = None
+    repairs: Repairs | None = None
+    store_id: int = 0
+    checks_hashes: bool = False
+    advice: str = ""
 
 
 class RangeOutput(Protocol):
@@ -107,6 +127,7 @@ class BackupTask(Struct, frozen=True):
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
     - `most_segments`: each range's share of the segments that the report records.
+    - `chain`: the backup chain to read if there are no `views`.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -133,6 +154,7 @@ class BackupTask(Struct, frozen=True):
     bypassed: tuple[int, ...] = ()
     writes_checkpoints: bool = True
     most_segments: int = 1
+    chain: ChainRef | None = None
 
     @property
     def raw_layout(self) -> RawLayout:
@@ -157,7 +179,7 @@ class BackupTask(Struct, frozen=True):
     @property
     def records_files(self) -> bool:
         """Whether to record the state of each range's SST files, for use by later backups."""
-        return True
+        return self.chain is None
 
     @property
     def reused_codec(self) -> str:
@@ -189,11 +211,16 @@ class BackupTask(Struct, frozen=True):
         """
         return None
 
+    def store_id(self, view: int) -> int:
+        """Return the ID of the store whose data the ranges with index `view` have."""
+        return self.views[view].store_id if self.chain is None else self.chain.store_id
+
     def note_current_store(self, view: int) -> None:
         """Record the path of store number `view`, so that a RocksDB crash can
         be reported with it.
         """
-        heartbeat.note(str(self.views[view].source))
+        if self.chain is None:
+            heartbeat.note(str(self.views[view].source))
 
     def open_view(self, view: int) -> Database:
         """Open the store snapshot with index `view`; raise CorruptionError if it is corrupt."""

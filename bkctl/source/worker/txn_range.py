@@ -20,6 +20,7 @@ from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
+from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.file_rotation import RangeFiles
@@ -52,7 +53,7 @@ class BaseChain:
         if self._records is None:
             task = self._task
             family = task.family if task.is_raw else "write"
-            self._records = ChainRecords(self._storage, task.base, family, task.cipher)
+            self._records = ChainRecords(load_chain(self._storage, task.base), family, task.cipher)
         return self._records
 
     def close(self) -> None:
@@ -204,7 +205,7 @@ class Ranges:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
 
     def _note_segments(self, brange: BackupRange, segments: Iterable[Segment]) -> None:
-        found = Segments(self._task.views[brange.view].store_id, tuple(segments))
+        found = Segments(self._task.store_id(brange.view), tuple(segments))
         self.content = encode_segments(found, brange.data_end_key)
 
     def _begin(self, place: int, database: Database) -> None:

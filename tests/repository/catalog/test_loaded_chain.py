@@ -10,7 +10,6 @@ from bkctl.errors import CorruptionError
 from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import publish
 
@@ -26,6 +25,6 @@ def test_a_wrong_hash_is_an_error_or_a_finding(tmp_path):
     with pytest.raises(CorruptionError, match="SHA-256"):
         load_chain(storage, summaries)
     with pytest.raises(CorruptionError, match="SHA-256"):
-        ChainRecords(storage, ["full", "incr"], "write", None)
+        load_chain(storage, ["full", "incr"])
     assert [each.file for each in load_checked_chain(storage, summaries)[1]] == ["full/backupmeta"]
     assert load_checked_chain(storage, summaries, verify=False)[1] == []

@@ -68,7 +68,7 @@ def build(folder: Path, rng: random.Random, cipher: Cipher | None) -> Nights:
 def compare(storage: Storage, rng: random.Random, cipher: Cipher | None) -> None:
     newest = max(backup.name for backup in read_catalog(storage).backups)
     reader = open_chain(storage, newest, cipher=cipher)
-    chain = ChainRecords(storage, reader.backups, "write", cipher)
+    chain = ChainRecords(reader.chain, "write", cipher)
     windows = [(b"", b"")] + [sorted(rng.sample(KEYS, 2)) for _ in range(5)] + [(b"c", b"")]
     for start, end in windows:
         found = shown_as_columns(chain, start, end)

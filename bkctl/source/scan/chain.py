@@ -1,0 +1,166 @@
+"""Read a backup chain as of its end timestamp, with the workers that otherwise read stores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.memcomparable import encode
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
+from bkctl.regions.plan import BackupRange
+from bkctl.regions.region import Region, RegionEpoch
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
+from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
+from bkctl.source.model.range_progress import Span, subtract_spans
+from bkctl.source.model.scope import Scope
+from bkctl.source.worker.messages import BackupTask, ChainRef
+from bkctl.storage.limit import RateLimit
+from bkctl.store.format.manifest import LiveFile
+from bkctl.tidb.tablecodec import META, table_of
+
+if TYPE_CHECKING:
+    from bkctl.repository.backupmeta.meta import BackupFile
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.chain_salvage import ChainSalvage
+    from bkctl.source.dispatch.range_failure import RangeFailure
+    from bkctl.source.model.context import RunContext
+    from bkctl.source.model.output import Output
+    from bkctl.storage.url import StorageSpec
+
+_WRITE, _DEFAULT = "write", "default"
+
+
+class PlannedChain(Struct, frozen=True, dict=True):
+    """A backup chain with the key ranges to read (`bkctl.source.scan.planned.PlannedSource`).
+
+    - `files`: the chain's files, from which sizes are estimated.
+    - `jobs`, `piece_size`: large ranges are split for this many workers, into pieces of at least
+      this many bytes. With one job, the ranges are read as they are.
+    """
+
+    ref: ChainRef
+    scope: Scope
+    files: Sequence[BackupFile]
+    ranges: Sequence[BackupRange]
+    lost: Sequence[UncoveredKeys] = ()
+    uncertain: Sequence[UncoveredKeys] = ()
+    refused: Sequence[RangeFailure] = ()
+    jobs: int = 1
+    piece_size: int = MIN_PIECE_SIZE
+    work_dir: Path | None = None
+
+    def size_of(self, brange: BackupRange) -> int:
+        return self._sizes.of(brange)
+
+    def scan(self, output: Output, finished: Iterable[Span], context: RunContext) -> RunResult:
+        left = subtract_spans(self.ranges, finished)
+        ranges = balance(left, self._live_files, self.jobs, self.piece_size)
+        executor, listener = context.executor, context.listener
+        with output.staging(self.work_dir) as staging:
+            task = output.specify(self._task(output, staging))
+            listener.started(len(ranges), None, executor.staff(len(ranges)))
+            try:
+                return BackupRun(
+                    executor,
+                    task,
+                    FairShares(ranges, executor, self.size_of),
+                    listener,
+                    is_cancelled=context.is_cancelled,
+                    numbers=context.numbers,
+                ).run()
+            finally:
+                listener.finished()
+
+    def _task(self, output: Output, staging: Path) -> BackupTask:
+        storage, scope = output.spec, self.scope
+        if output.rate_limit is not None:
+            limit = RateLimit(output.rate_limit, staging / "rate-limit")
+            storage = replace(storage, rate_limit=limit)
+        return BackupTask(
+            views=(),
+            chain=self.ref,
+            start_ts=0,
+            end_ts=scope.end_ts,
+            is_raw=scope.is_raw,
+            family=scope.family,
+            api_version=scope.api_version,
+            compression=output.compression,
+            sst_max_size=output.sst_max_size,
+            storage=storage,
+            name=output.name,
+            staging=staging,
+            cipher=output.cipher,
+            records=output.records,
+            by_table=output.by_table,
+        )
+
+    @cached_property
+    def _live_files(self) -> list[LiveFile]:
+        return [_to_live_file(file, self.scope.has_plain_keys) for file in self.files]
+
+    @cached_property
+    def _sizes(self) -> Sizes:
+        return Sizes(self._live_files, ())
+
+
+def plan_chain(
+    spec: StorageSpec,
+    reader: ChainReader,
+    keys: KeySet,
+    salvage: ChainSalvage | None = None,
+    known_losses: Iterable[Loss] = (),
+) -> PlannedChain:
+    """Plan to read those of `keys` that the chain of `reader` has, from the repository `spec`.
+
+    With `salvage`, damaged files are repaired first, and the keys that they have lost are listed,
+    together with the `known_losses`.
+    """
+    meta, files = reader.newest[1], list(reader.files)
+    family = min(map(file_column_family, files), default=_DEFAULT) if meta.is_raw_kv else _DEFAULT
+    scope = Scope(reader.end_ts, is_raw=meta.is_raw_kv, family=family, api_version=meta.api_version)
+    keys &= reader.coverage.complete_keys
+    ref = ChainRef(spec, reader.backups, reader.cipher, advice=SKIP_DAMAGED_ADVICE)
+    lost = list(known_losses)
+    if salvage is not None:
+        lost += salvage.examine(keys - KeySet.of(each.keys for each in lost))
+        lost.sort(key=lambda each: each.keys.start_key)
+        ref = replace(ref, repairs=salvage.repairs, advice="")
+    # All damage that was skipped in a log is listed, also that of system tables.
+    uncertain = reader.uncertain(keys if reader.is_partial else ALL_KEYS)
+    return PlannedChain(
+        ref,
+        scope,
+        files,
+        [_to_backup_range(each, scope.has_plain_keys) for each in keys.ranges],
+        [UncoveredKeys(each.keys, 0, each.reason) for each in lost],
+        [UncoveredKeys(each.keys, 0, each.reason) for each in uncertain],
+    )
+
+
+def _to_backup_range(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
+    start, end = keys.start_key, keys.end_key
+    if not has_plain_keys:
+        start, end = encode(start) if start else b"", encode(end) if end else b""
+    region = Region(table_of(keys.start_key) or 0, start, end, RegionEpoch(0, 0))
+    return BackupRange(region, start, end, has_plain_keys)
+
+
+def _to_live_file(file: BackupFile, has_plain_keys: bool) -> LiveFile:
+    """Convert the metadata of a backup's SST file to the form that describes a store's SST file.
+
+    The sizes of key ranges can then be estimated with the code that is used for stores.
+    """
+    first = DATA_PREFIX + file.start_key
+    if not has_plain_keys:
+        # A file that starts before TiDB's meta keys usually contains only meta keys.
+        start = META if file.start_key < META < file.end_key else file.start_key
+        first = DATA_PREFIX + encode(start) + bytes(TS_SIZE)
+    return LiveFile(0, _WRITE, 1, file.size, first, first, 0)

@@ -1,0 +1,174 @@
+"""Presents a backup chain like a store snapshot, with the newest version of each key."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
+from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
+from bkctl.repository.read.repaired_chain import RepairedChain
+from bkctl.storage.base import NotFoundError
+from bkctl.storage.url import open_storage
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.db.database import Database
+from bkctl.store.scan.batch_scan import ColumnScan, Stored
+from bkctl.store.scan.rocksdb_scan import RecordScan
+from bkctl.store.titan.stored import StoredValues
+
+if TYPE_CHECKING:
+    from bkctl.regions.plan import BackupRange
+    from bkctl.repository.backup_dir.directory import BackupDir
+    from bkctl.source.worker.messages import BackupTask, ChainRef
+    from bkctl.source.worker.uploader import PendingFile, Saver
+    from bkctl.sst.read.key_expansion import Suffixes
+
+_GROUP = 9
+
+
+class ChainView(Database):
+    """A read-only adapter that lets a worker scan a backup chain as if it were a store."""
+
+    def __init__(self, ref: ChainRef, task: BackupTask) -> None:
+        """Load the chain's metadata; raise CorruptionError, UsageError or StorageError."""
+        self._ref, self.reused_codec = ref, task.reused_codec
+        self._is_plain = has_plain_keys(task.is_raw, task.api_version)
+        self.families = (task.family,) if task.is_raw else ("write", "default")
+        with contextlib.ExitStack() as stack:
+            self._storage = stack.enter_context(open_storage(ref.storage))
+            chain = load_chain(self._storage, ref.names, _load_accepted)
+            if ref.repairs is not None:
+                chain = RepairedChain(chain, ref.repairs)
+            self._opened = {
+                family: ChainRecords(chain, family, ref.cipher, checks_hashes=ref.checks_hashes)
+                for family in self.families
+            }
+            stack.pop_all()
+
+    def close(self) -> None:
+        for records in self._opened.values():
+            records.close()
+        self._opened.clear()
+        self._storage.close()
+
+    def scan(
+        self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
+    ) -> RecordScan:
+        """Return an empty scan of the lock column family, because backups contain no locks.
+
+        Other column families must be read with `scan_columns`.
+        """
+        if family != "lock":
+            raise ValueError(
+                f"internal error: column family {family} of a backup must be read with "
+                "scan_columns(); scan() supports only the lock column family"
+            )
+        return _EmptyScan()
+
+    def scan_columns(
+        self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
+    ) -> ColumnScan:
+        def start(key: bytes) -> ChainScan:
+            first = key if self._is_plain else _without_ts(key)
+            return self._opened[family].scan(first, upper, self.reused_codec)
+
+        return ChainColumns(start, lower, self._ref.advice)
+
+    def checked(
+        self, brange: BackupRange, write: Callable[[], list[PendingFile]], saver: Saver
+    ) -> list[PendingFile]:
+        """Return the files of `write`, which scans `brange`, if the range's files are intact.
+
+        Hashes are computed during the scan, so that a file is downloaded only once.
+        """
+        try:
+            files = write()
+        except CorruptionError:
+            self._check_hashes(brange)  # names the file, whichever of its parts is corrupt
+            raise
+        try:
+            self._check_hashes(brange)
+        except BaseException:
+            saver.discard(files)
+            raise
+        return files
+
+    def _check_hashes(self, brange: BackupRange) -> None:
+        if self._ref.checks_hashes:
+            with _reporting_damage(self._ref.advice):
+                for records in self._opened.values():
+                    records.check_hashes(brange.data_start_key, brange.data_end_key)
+
+
+def _load_accepted(backup_dir: BackupDir) -> LoadedBackup:
+    """Load a backup that the main process has checked; a merge accepts a corrupt report."""
+    stored = backup_dir.load_meta()
+    try:
+        return LoadedBackup(backup_dir, stored, backup_dir.read_report())
+    except CorruptionError:
+        return LoadedBackup(backup_dir, stored, None)
+
+
+@contextlib.contextmanager
+def _reporting_damage(advice: str) -> Iterator[None]:
+    remedy = f"; {advice}" if advice else ""
+    try:
+        yield
+    except NotFoundError as e:
+        raise DamagedBackupError(f"a file of the backup is missing: {e}{remedy}") from None
+    except CorruptionError as e:
+        raise DamagedBackupError(f"{e}{remedy}") from None
+
+
+class ChainColumns(ColumnScan):
+    """A scan that reads one column family of a backup chain in batches of keys and values."""
+
+    def __init__(self, start: Callable[[bytes], ChainScan], lower: bytes, advice: str) -> None:
+        """Scan from `lower`; `start` returns the records from a data key on."""
+        self._start, self._advice = start, advice
+        self._rows = start(lower)
+
+    def take(self) -> tuple[ByteStrings, ByteStrings] | None:
+        with _reporting_damage(self._advice):
+            return self._rows.take()
+
+    def take_stored(self) -> Stored | None:
+        """Return the next batch of keys and values, or None at the end of the scan."""
+        read = self.take()
+        return None if read is None else (read[0], StoredValues(read[1]))
+
+    def resolve(self, keys: ByteStrings, stored: StoredValues) -> ByteStrings:
+        return stored.strings
+
+    def seek(self, key: bytes) -> None:
+        self._rows = self._start(key)
+
+    def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
+        """Always return None, which means that `keys` cannot be looked up one by one.
+
+        Unlike a store, a backup can only be scanned.
+        """
+        return None
+
+
+def _without_ts(data_key: bytes) -> bytes:
+    """Return a RocksDB key of TiKV without its MVCC timestamp suffix, if it has one."""
+    is_versioned = len(data_key[1:]) % _GROUP == TS_SIZE
+    return data_key[:-TS_SIZE] if is_versioned else data_key
+
+
+class _EmptyScan:
+    """A scan that returns no records."""
+
+    def take(self, count: int) -> list[tuple[bytes, bytes]]:
+        return []
+
+    def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
+        return []
+
+    def seek(self, key: bytes) -> None:
+        pass
