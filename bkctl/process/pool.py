@@ -1,10 +1,10 @@
 """Runs jobs in a pool of worker processes that can be resized and closes when idle.
 
 This is TiKV's ControlThreadPool with processes: `adjust_with` grows the pool at once, and shrinks
-it only if more than ten workers would be idle; running jobs always finish; `check_active` closes a
-pool that has been idle for some time. If a worker dies, its job is lost and the worker is replaced.
-The same happens to a worker that is killed because its heartbeats stopped (`heartbeat`), for
-example in a library that ran out of memory.
+it only if more than ten workers would be idle; running jobs always finish; `check_active` stops
+the workers of a pool that has been idle for some time, and later jobs start new ones. If a worker
+dies, its job is lost and the worker is replaced. The same happens to a worker that is killed
+because its heartbeats stopped (`heartbeat`), for example in a library that ran out of memory.
 
 Jobs wait in one queue, and are opaque to the pool: `target(job, emit, cancelled)` runs a job in the
 worker, and `emit` sends any picklable value to the parent. The target may return background work (a
@@ -29,12 +29,15 @@ from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
 from bkctl.process import processes
+from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
 from bkctl.process.shortage import cores
 from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
+IDLE_SECONDS = 30.0
+"""How long a pool keeps its workers without a job. Starting one again takes about a second."""
 _STARTS_BEFORE_GIVING_UP = 3
 # How often the pool checks its workers while it waits for them.
 _POLL_SECONDS = 1.0
@@ -125,6 +128,7 @@ class WorkerPool:
         self._workers: list[Worker] = []
         self._queue: deque[Any] = deque()
         self._failed_starts = 0
+        self._may_fork = True
         self.size = 0
         self._last_active = clock()
 
@@ -138,11 +142,6 @@ class WorkerPool:
         """How many more jobs could be submitted now without having to wait for a worker."""
         working = sum(worker.job is not None for worker in self._workers if not worker.retiring)
         return max(0, self.size - working - len(self._queue))
-
-    @property
-    def process_ids(self) -> list[int]:
-        """The process IDs of the running workers."""
-        return [worker.process.pid or 0 for worker in self._workers]
 
     def adjust_with(self, new_size: int) -> None:
         """Set the maximum number of worker processes to `new_size`.
@@ -188,16 +187,17 @@ class WorkerPool:
         """Restart the pool's idle timer, after which `check_active` stops all workers."""
         self._last_active = self._clock()
 
-    def check_active(self, idle_threshold: float) -> None:
-        """Shut the pool down if it has been idle for `idle_threshold` seconds.
+    def check_active(self, idle_threshold: float = IDLE_SECONDS) -> None:
+        """Stop all workers if the pool has been idle for `idle_threshold` seconds.
 
-        All workers are stopped, and the pool's size becomes 0.
+        The pool keeps its size, so the next jobs start workers again.
         """
         if self.busy:
             self.heartbeat()
-        elif self._clock() - self._last_active >= idle_threshold:
-            self.size = 0
-            self.close()
+        elif self._workers and self._clock() - self._last_active >= idle_threshold:
+            self._stop_idle_workers()
+            # A fork would now inherit open store files, and keep TiKV's deleted ones on the disk.
+            self._may_fork = False
 
     @property
     def queued(self) -> tuple[Any, ...]:
@@ -262,6 +262,9 @@ class WorkerPool:
             self._queue.clear()
             with contextlib.suppress(WorkerDiedError):
                 self._wait(_POLL_SECONDS, [])
+        self._stop_idle_workers()
+
+    def _stop_idle_workers(self) -> None:
         self.dismiss()
         for worker in self._workers:
             worker.reap()
@@ -295,10 +298,17 @@ class WorkerPool:
     def _start(self) -> None:
         taken = {worker.number for worker in self._workers}
         number = next(n for n in range(len(taken) + 1) if n not in taken)
-        if self._preload and processes.can_fork():
+        if self._preload and self._may_fork and processes.can_fork():
             importlib.import_module(self._preload)
         self._workers.append(
-            Worker(number, self._target, self._cancel_flag, self._preload, self._clock)
+            Worker(
+                number,
+                self._target,
+                self._cancel_flag,
+                self._preload,
+                self._clock,
+                may_fork=self._may_fork,
+            )
         )
 
     def _dispatch(self) -> None:
@@ -354,17 +364,20 @@ class WorkerPool:
 
 
 @contextlib.contextmanager
-def started_pool(count: int, target: WorkerTarget, preload: str) -> Iterator[WorkerPool]:
+def started_pool(
+    count: int, target: WorkerTarget, preload: str, clock: Callable[[], float] = time.monotonic
+) -> Iterator[WorkerPool]:
     """Start a pool of `count` worker processes and yield it. Stop all workers at the end of the
     block.
 
     `target` is the function that runs a task in a worker, and `preload` is the name of a module to
-    import ahead of time.
+    import ahead of time. Idle workers exit during a long wait (`bkctl.process.idle`).
     """
-    pool = WorkerPool(target, preload=preload)
+    pool = WorkerPool(target, clock, preload=preload)
     try:
         pool.warm_up(count)
-        yield pool
+        with checked_in_pauses(pool.check_active):
+            yield pool
     except BaseException:
         pool.terminate()
         raise

@@ -68,15 +68,18 @@ def can_fork() -> bool:
         return False
 
 
-def start_shielded(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
+def start_shielded(
+    target: Callable[..., None], args: tuple[Any, ...], name: str, *, may_fork: bool = True
+) -> BaseProcess:
     """Start and return a child process that runs `target(*args)`, safe from Ctrl-C during startup.
 
     The child starts with termination signals blocked. `target` must be a module-level function, and
-    must first call `processes.begin`, which unblocks them.
+    must first call `processes.begin`, which unblocks them. Without `may_fork`, the child is
+    always spawned, so it inherits no open files.
     """
     global _lifeline
     # Check each time, because threads may have started since the last call.
-    if can_fork():
+    if may_fork and can_fork():
         context: Any = multiprocessing.get_context("fork")
         # Keep each child's garbage collector from scanning the inherited objects.
         gc.freeze()

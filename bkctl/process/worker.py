@@ -77,6 +77,8 @@ class Worker:
         cancel_flag: Any,
         preload: str,
         clock: Callable[[], float],
+        *,
+        may_fork: bool,
     ) -> None:
         self.number = number
         self.connection, child_end = multiprocessing.Pipe()
@@ -85,6 +87,7 @@ class Worker:
             _worker_main,
             (child_end, target, cancel_flag, preload, self.heartbeat),
             f"bkctl-worker-{number}",
+            may_fork=may_fork,
         )
         self.watchdog = Watchdog(self.heartbeat, clock)
         # The reason, if the parent killed the worker.

@@ -13,6 +13,7 @@ from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS, WAITING_SE
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.process.worker import WorkerTarget
 from tests.process import jobs
+from tests.support.forked import worker_ids
 
 MakePool = Callable[[WorkerTarget], WorkerPool]
 
@@ -77,7 +78,7 @@ def test_resizing_keeps_queued_and_running_jobs(make_pool: MakePool, tmp_path: P
     done = [event for event in drain(pool) if isinstance(event, JobDone)]
     assert len(done) == 16
     assert {path.name for path in tmp_path.iterdir()} == {str(i) for i in range(16)}
-    assert len(pool.process_ids) <= 4
+    assert len(worker_ids(pool)) <= 4
 
 
 def test_size_grows_at_once_and_shrinks_only_past_ten_idle(make_pool: MakePool) -> None:
@@ -104,7 +105,7 @@ def test_a_running_job_outlives_the_shrinking_of_its_pool(
     pid = next_pid(pool)
     pool.adjust_with(1)
     assert pool.size == 1
-    assert pid in pool.process_ids
+    assert pid in worker_ids(pool)
     with fifo.open("wb") as end:
         end.write(b"x")
     assert [type(event) for event in drain(pool)] == [JobDone]
@@ -117,17 +118,15 @@ def test_an_idle_pool_closes_after_the_threshold(
     pool.adjust_with(10)
     pool.submit(str(tmp_path / "a"))
     drain(pool)
-    pids = pool.process_ids
+    pids = worker_ids(pool)
     clock.now += 0.05
     pool.check_active(0.1)
     assert pool.size == 10
     assert all(alive(pid) for pid in pids)
     clock.now += 0.06
     pool.check_active(0.1)
-    assert pool.size == 0
     assert not any(alive(pid) for pid in pids)
-    # and it can be used again
-    pool.adjust_with(1)
+    assert pool.free == 10
     pool.submit(str(tmp_path / "b"))
     drain(pool)
     assert (tmp_path / "b").exists()
@@ -219,7 +218,7 @@ def test_dismissed_workers_end_once_they_are_done(make_pool: MakePool, tmp_path:
         end.write(b"x")
     while not any(isinstance(event, JobDone) for event in pool.wait(10)):
         pass
-    pids = pool.process_ids
+    pids = worker_ids(pool)
     pool.dismiss()
     with open(paths[1], "wb", buffering=0) as end:
         end.write(b"x")
@@ -246,7 +245,7 @@ def test_closing_leaves_no_process(make_pool: MakePool, tmp_path: Path) -> None:
     pool.submit(str(tmp_path / "a"))
     pool.submit(str(tmp_path / "b"))
     drain(pool)
-    pids = pool.process_ids
+    pids = worker_ids(pool)
     assert pids
     pool.close()
     assert not any(alive(pid) for pid in pids)
@@ -293,7 +292,7 @@ def test_a_stopped_worker_is_killed_too(make_pool: MakePool, clock: Clock) -> No
     pool.submit("one")
     while not pool.wait(10):
         pass
-    os.kill(pool.process_ids[0], signal.SIGSTOP)
+    os.kill(worker_ids(pool)[0], signal.SIGSTOP)
     lost = losses(pool, pass_time(pool, clock, SILENT_SECONDS + 1))
     assert "no heartbeat" in lost[0].reason
 

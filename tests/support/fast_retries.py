@@ -18,8 +18,10 @@ def hurrying() -> Iterator[None]:
     """Within the block pauses between tries are a fiftieth of what they are."""
     start, sleep = processes.start_shielded, _DEFAULTS["sleep"]
 
-    def start_hurrying(target: Callable[..., None], args: tuple[Any, ...], name: str) -> Any:
-        return start(_hurried, (target, *args), name)
+    def start_hurrying(
+        target: Callable[..., None], args: tuple[Any, ...], name: str, **options: bool
+    ) -> Any:
+        return start(_hurried, (target, *args), name, **options)
 
     processes.start_shielded = start_hurrying
     _DEFAULTS["sleep"] = _nap

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from bkctl.process import processes
+from bkctl.process.pool import WorkerPool
 
 _start = processes.start_shielded
 _get_context = multiprocessing.get_context
@@ -32,10 +33,12 @@ def install() -> None:
     def context_of(method: str | None = None) -> Any:
         return server if method == "spawn" else _get_context(method)
 
-    def start(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
+    def start(
+        target: Callable[..., None], args: tuple[Any, ...], name: str, **options: bool
+    ) -> BaseProcess:
         umask = os.umask(0o077)
         os.umask(umask)
-        return _start(_as_spawned, (dict(os.environ), umask, target, *args), name)
+        return _start(_as_spawned, (dict(os.environ), umask, target, *args), name, **options)
 
     multiprocessing.get_context = context_of
     processes.start_shielded = start
@@ -54,6 +57,11 @@ def started(name: str = "bkctl-") -> list[int]:
     """The ids of the processes that run for this one, oldest first, with names that begin so."""
     running = [process for process in multiprocessing.active_children() if process.pid]
     return sorted(process.pid or 0 for process in running if process.name.startswith(name))
+
+
+def worker_ids(pool: WorkerPool) -> list[int]:
+    """Return the process IDs of a pool's workers."""
+    return [worker.process.pid or 0 for worker in pool._workers]
 
 
 def _as_spawned(

@@ -21,6 +21,7 @@ from bkctl.source.model.request import RegionMapLoader
 from bkctl.source.model.scope import Scope
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
+from tests.support.forked import worker_ids
 
 
 class Quiet:
@@ -84,7 +85,7 @@ def cut_short(store: Path, repository: Path, **options: Any) -> Report:
     """A backup with two workers, of which one begins only once it is cancelled: not all is done."""
     seen: list[str] = []
     with backup_workers(2) as executor:
-        held = executor.pool.process_ids[1]
+        held = worker_ids(executor.pool)[1]
         os.kill(held, signal.SIGSTOP)
 
         def one_is_done() -> bool:

@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import RepositoryLockedError, StorageError
+from bkctl.process import idle
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder, this_process
@@ -51,7 +52,7 @@ class Timing(Struct, frozen=True):
     again: float = 0.5
     monotonic: Callable[[], float] = time.monotonic
     wall: Callable[[], float] = time.time
-    sleep: Callable[[float], None] = time.sleep
+    sleep: Callable[[float], None] = idle.pause
 
 
 class Lockable(Struct, frozen=True):

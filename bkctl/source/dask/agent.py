@@ -84,6 +84,7 @@ class Agent:
                 self._read()
                 while self._inbox and not self._is_disconnected:
                     self._take(*self._inbox.popleft())
+                self._pool.check_active()
 
     def _read(self) -> None:
         try:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
+from bkctl.process import idle
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.range_failure import RangeFailure
@@ -36,7 +37,7 @@ class Timeout(Struct, frozen=True):
 
     seconds: float
     clock: Callable[[], float] = time.monotonic
-    pause: Callable[[float], None] = time.sleep
+    pause: Callable[[float], None] = idle.pause
 
 
 def wait_for_locks(

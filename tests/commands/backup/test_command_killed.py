@@ -160,8 +160,8 @@ _SIGNALLED_WHEN_STARTED = """
 import os, signal
 from bkctl.process import processes
 start = processes.start_shielded
-def signalled(*args):
-    process = start(*args)
+def signalled(*args, **options):
+    process = start(*args, **options)
     os.kill(os.getpid(), signal.SIGTERM)
     return process
 processes.start_shielded = signalled
@@ -187,7 +187,7 @@ from bkctl.process import processes
 processes.can_fork = lambda: False
 resource_tracker.ensure_running()
 spawn = util.spawnv_passfds
-def signalled(*args):
+def signalled(*args, **options):
     pid = spawn(*args)
     os.kill(os.getpid(), signal.SIGTERM)
     return pid

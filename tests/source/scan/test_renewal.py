@@ -30,6 +30,7 @@ from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.snapshot.space_guard import Release, SpaceGuard
 from examples.tikv_store import TikvStore
+from tests.support.forked import worker_ids
 from tests.support.running_store import (
     END_TS,
     TABLES,
@@ -75,7 +76,7 @@ def disturbed(
 
         def on_event(name: str) -> None:
             if name == event and next(done) == after:
-                disturb(executor.pool.process_ids)
+                disturb(worker_ids(executor.pool))
 
         options = {"end_ts": END_TS, "name": "b", "jobs": 1, "batch_size": 1} | options
         asked = request(store, store.parent / "repo", piece_size=50_000, **options)
