@@ -44,19 +44,19 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.model.context import ReadPlan, RunContext
-from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.model.key_coverage import Cover, limited_to
 from bkctl.source.model.range_progress import (
     span_of,
     subtract_spans,
 )
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import Regions, plan_regions, plan_store_reads
-from bkctl.source.plan.open_stores import open_request
+from bkctl.source.plan.build_plan import CheckedPlan, Regions, plan_regions
 from bkctl.source.plan.recovery_point import with_recovery_points
 from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.source.scan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
+from bkctl.source.stores import StoreSource
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
@@ -209,8 +209,9 @@ def _take(
     ):
         options = host_options(request, attempt.timeout)
         joining = Joining(request, storage, started_at, waiting, notify, held, options)
-        executor = workers.electing(joining)
-        with open_request(request, executor, is_cancelled, notify) as stores:
+        context = RunContext(workers.electing(joining), listener, is_cancelled, notify)
+        with contextlib.closing(StoreSource(request, context, is_renewed=False)) as source:
+            stores = source.stores
             part = joining.joined(stores.ident.api_version)
             store_id, parts_folder = part.state.store_id, part.folder
             others = parts_folder.signature(store_id)
@@ -226,7 +227,7 @@ def _take(
                 store_id=store_id,
                 storage=storage,
                 name=parts_folder.name,
-                base=part.base,
+                base=structs.replace(part.base, eligible_keys=part.base.unchecked),
                 start_time=started_at,
                 is_part=True,
                 has_schemas=_has_schemas(request, part.scope),
@@ -237,17 +238,16 @@ def _take(
                     quorum.choices, {state.store_id for state in quorum.states if state.is_live}
                 ),
             )
-            context = RunContext(executor, listener, is_cancelled, notify)
             keys = None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
-            read, claimed, result = _run(job, part, keys, attempt, context)
+            read, claimed, result = _run(source, job, part, keys, attempt)
             is_elected = quorum.is_elected_for(store_id)
             may_go_on = is_elected or attempt.takes_over
             if keys is META_KEYS and may_go_on and not (result.failures or result.cancelled):
                 keys = _wait_for_table_keys(job, part, waiting)
                 if keys is not None:
                     whole = structs.replace(attempt, only=None)
-                    read, claimed, result = _run(job, part, keys, whole, context)
-            locks.end(result, job, executor, others)
+                    read, claimed, result = _run(source, job, part, keys, whole)
+            locks.end(result, job, context.executor, others)
             report = summarize_run(job, read, claimed, result)
         parts_folder.write_report(store_id, report)
     left = tuple(_describe_remaining_work(part.quorum, part.state))
@@ -258,7 +258,7 @@ def _take(
 
 
 def _run(
-    job: Job, part: Joined, keys: KeySet | None, attempt: Attempt, context: RunContext
+    source: StoreSource, job: Job, part: Joined, keys: KeySet | None, attempt: Attempt
 ) -> tuple[ReadPlan, Claimed, RunResult]:
     """Back up the store's unfinished share of `keys`, or of all keys if that is None."""
     folder, is_plain = part.folder, job.scope.has_plain_keys
@@ -280,13 +280,13 @@ def _run(
     if attempt.only is not None:
         done = KeySet.of(KeyRange(record.start_key, record.end_key) for record in kept)
         own = limited_to(own, attempt.only | done, is_plain)
-    read, claimed = _plan_reads(job, part.quorum, own), Claimed(folder.backup_dir, kept)
+    read, claimed = _plan_share(source, job, part.quorum, own), Claimed(folder.backup_dir, kept)
     if read.plan.unchanged or any(subtract_spans(read.ranges, claimed.spans(is_plain))):
-        _check_gc(job, part, context.notify)
+        _check_gc(job, part, source.context.notify)
     skipped = [each.record for each in mine if each.is_skipped]
     folder.write_unchanged(job.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
     job = structs.replace(job, keeps_files=keys is META_KEYS)
-    return read, claimed, run_plan(job, read, claimed, context)
+    return read, claimed, run_plan(job, read, claimed, source.context)
 
 
 def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
@@ -337,11 +337,9 @@ def open_shared(request: BackupRequest, listener: Listener) -> Iterator[Storage]
 
 def _plan_cluster(job: Job, quorum: Quorum, keys: KeySet | None) -> Plan:
     """Plan the key ranges of all stores, limited to `keys` unless that is None."""
-    scope, chosen = job.scope, quorum.regions
-    regions = Regions(chosen.region_map, chosen.skipped, chosen)
-    plan = plan_regions(
-        regions, (scope.start_key, scope.end_key), None, is_raw=scope.has_plain_keys
-    )
+    scope = job.scope
+    window = scope.start_key, scope.end_key
+    plan = plan_regions(_regions(quorum), window, None, is_raw=scope.has_plain_keys)
     return plan if keys is None else limited_to(plan, keys, scope.has_plain_keys)
 
 
@@ -379,23 +377,19 @@ def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
     return Plan(ranges, (), ())
 
 
-def _plan_reads(job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
+def _regions(quorum: Quorum) -> Regions:
+    chosen = quorum.regions
+    return Regions(chosen.region_map, chosen.skipped, chosen)
+
+
+def _plan_share(source: StoreSource, job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
     """Decide how to read the key ranges `own`, which are this store's share of the backup."""
-    scope, chosen = job.scope, quorum.regions
-    replicas = chosen_notes(own, quorum.choices, quorum.states)
-    planned = {brange.region.id for brange in own.ranges}
-    minority = tuple(each for each in chosen.minority if each in planned)
-    if scope.kind == "incr":
-        own = since_base(own, job.base.covered_keys, job.base.unchecked, scope.has_plain_keys)
-    own, reads = plan_store_reads(own, job)
-    cover = _own_cover(own, scope)
-    return ReadPlan(
-        own,
-        reads,
-        cover,
-        replicas=replicas,
-        notes=describe_incremental(own, job.base),
-        minority=minority,
+    read = source.plan(job, CheckedPlan(_regions(quorum), own, ()))
+    return structs.replace(
+        read,
+        cover=Cover(read.cover.covered, ()),  # Other stores may cover the remaining keys.
+        replicas=chosen_notes(own, quorum.choices, quorum.states),
+        notes=describe_incremental(read.plan, job.base),
     )
 
 
@@ -404,14 +398,6 @@ def _has_schemas(request: BackupRequest, scope: Scope) -> bool:
     asked = (CoveredKeys(scope.window, 0),)
     is_plain = request.schemas is not False and request.cipher is None
     return is_plain and is_for_tables(scope.kind, scope.api_version, asked)
-
-
-def _own_cover(plan: Plan, scope: Scope) -> Cover:
-    # Report no gaps, because other stores may cover the remaining keys.
-    covered = compute_coverage(
-        plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys
-    ).covered
-    return Cover(covered, ())
 
 
 def _unchanged(brange: BackupRange) -> FinishedRange:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -30,10 +30,8 @@ from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
@@ -45,13 +43,13 @@ if TYPE_CHECKING:
     from bkctl import security
     from bkctl.backup.request import WindowReader
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-    from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.plan.build_plan import Regions
-    from bkctl.store.open_store import SourceOptions
+    from bkctl.source.plan.build_plan import CheckedPlan
+    from bkctl.source.stores import StoreSource
+    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
 
@@ -164,73 +162,44 @@ def ranges(
         start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
         scope = structs.replace(scope, start_key=start_key, end_key=end_key)
 
-    def plan_once(executor: Executor | None) -> tuple[_PlanOutput, Scope]:
-        with _opened(opening, scope, choice, access.allow_minority, executor) as opened:
-            version = (
-                (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
+    with naming_region_map(choice):
+        if opening:
+            request = SourceRequest(
+                source=opening[0],
+                others=tuple(opening[1:]),
+                load_regions=region_map_loader(choice, store_id, pd, secured),
+                scope=scope,
+                asks_pd=choice == "pd",
+                store_id=store_id,
+                chooses=choice == "store",
+                allow_minority=access.allow_minority,
             )
-            own = scope.of_version(version)
-            plan_output = _make_plan(choice, opened, store_id, own, pd, secured)
-            if opened is not None and not raw.raw and (choose or not (output.json or csv)):
-                request = SourceRequest(
-                    source=opening[0],
-                    others=tuple(opening[1:]),
-                    load_regions=region_map_loader(choice, store_id, pd, secured),
-                    scope=own,
-                    store_id=store_id,
-                    chooses=choice == "store",
-                    allow_minority=access.allow_minority,
-                )
-                plan_output = _with_tables(plan_output, request, opened.stores, choose, executor)
-            if opened is not None and window.start and not raw.raw and not read_all:
-                from bkctl.source.plan.build_plan import plan_changes
-
-                plan = plan_changes(
-                    plan_output.plan, opened.stores, window.start, window.end, executor
-                )
-                plan_output = structs.replace(plan_output, plan=plan)
-        return plan_output, own
-
-    with (
-        naming_region_map(choice),
-        contextlib.nullcontext() if remote is None else remote_workers(remote) as executor,
-    ):
-        plan_output, scope = despite_lost_readers(lambda: plan_once(executor), notify)
+            shows_names = not (output.json or csv)
+            plan = partial(_plan_stores, choose=choose, shows_names=shows_names, read_all=read_all)
+            plan_output = _read_stores(request, remote, plan)
+        else:
+            plan_output = _plan_map(
+                choice, store_id, scope.of_version(raw.api_number or API_V1), pd, secured
+            )
     _show(plan_output, scope, output.json, csv)
 
 
-@contextlib.contextmanager
-def _opened(
-    opening: list[SourceOptions],
-    scope: Scope,
-    choice: str,
-    allow_minority: bool,
-    remote: Executor | None,
-) -> Iterator[RenewableStores | None]:
-    """Open the TiKV stores listed in `opening` and yield them, or yield None if the list is empty.
+def _read_stores(
+    request: SourceRequest, remote: RemoteCluster | None, plan: Callable[[StoreSource], _PlanOutput]
+) -> _PlanOutput:
+    from bkctl.process.events import Listener
+    from bkctl.source.dispatch.local_executor import LocalExecutor, range_workers
+    from bkctl.source.model.context import RunContext
+    from bkctl.source.stores import opened_stores
 
-    Each store must have the column families that the backup would read. `choice` is the value of
-    --region-map. `remote` opens the stores if they are on other hosts.
-    """
-    if not opening:
-        yield None
-        return
-    from bkctl.cluster.stores import open_stores
-
-    def open_checked_stores() -> Stores:
-        opener = open_stores if remote is None else remote.open_stores
-        stores = opener(
-            opening, lambda: False, chooses=choice == "store", allow_minority=allow_minority
-        )
-        try:
-            stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
-        except BaseException:
-            stores.close()
-            raise
-        return stores
-
-    with RenewableStores(open_checked_stores) as opened:
-        yield opened
+    with contextlib.ExitStack() as stack:
+        executor: Executor
+        if remote is None:  # The worker starts only if the schemas are read.
+            executor = LocalExecutor(stack.enter_context(range_workers(0)), 1)
+        else:
+            executor = stack.enter_context(remote_workers(remote))
+        context = RunContext(executor, Listener(), lambda: False, notify)
+        return stack.enter_context(opened_stores(request, context, plan))
 
 
 class _PlanOutput(Struct, frozen=True):
@@ -239,7 +208,6 @@ class _PlanOutput(Struct, frozen=True):
     - `plan`: the key ranges that a backup would read.
     - `refused`: the planned key ranges that conflict with the Region metadata in the stores.
     - `plain`: true if the Regions' start and end keys are not memcomparable-encoded.
-    - `regions`: the Regions that the plan was built from.
     - `replica_statuses`: the Raft status of the replicas in the stores.
     - `chosen`: for each Region ID, the ID of the store to read it from and why that store was
       chosen. It is None if bkctl did not choose among replicas.
@@ -248,46 +216,39 @@ class _PlanOutput(Struct, frozen=True):
     plan: Plan
     refused: list[Mismatch]
     plain: bool
-    regions: Regions
     replica_statuses: tuple[ReplicaStatus, ...] = ()
     chosen: dict[int, tuple[int, str]] | None = None
 
 
-def _make_plan(
-    choice: str,
-    opened: RenewableStores | None,
-    requested_store_id: int | None,
-    scope: Scope,
-    pd: str | None,
-    tls: security.Tls | None,
+def _plan_map(
+    choice: str, store_id: int | None, scope: Scope, pd: str | None, tls: security.Tls | None
 ) -> _PlanOutput:
-    store_id, keys, plain = (
-        requested_store_id,
-        (scope.start_key, scope.end_key),
-        scope.has_plain_keys,
-    )
-    if store_id is None and opened is not None:
-        store_id = opened.stores.ident.store_id or None
+    """Plan from the Region map alone, without a store."""
     from bkctl.source.plan.build_plan import Regions, plan_regions
-    from bkctl.source.plan.replan import PlanInput, plan_and_check
 
-    if opened is None:
-        region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
-        regions = Regions(region_map, tuple(without_data))
-        return _PlanOutput(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
-    load = region_map_loader(choice, requested_store_id, pd, tls)
-    found = plan_and_check(opened, PlanInput(load, keys, store_id, plain, choice == "pd"))
-    stores = opened.stores
+    region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
+    regions, plain = Regions(region_map, tuple(without_data)), scope.has_plain_keys
+    plan = plan_regions(regions, (scope.start_key, scope.end_key), store_id, is_raw=plain)
+    return _PlanOutput(plan, [], plain)
+
+
+def _plan_stores(
+    source: StoreSource, *, choose: Choose | None, shows_names: bool, read_all: bool
+) -> _PlanOutput:
+    from bkctl.source.model.key_coverage import limited_to
+    from bkctl.source.plan.build_plan import may_have_schemas_in, plan_changes
+
+    scope = source.request.scope.of_version(source.stores.ident.api_version)
+    found, plain = source.check(scope), scope.has_plain_keys
+    plan, stores = found.plan, source.stores
     for note in found.notes:
         log.info("planned", note)
-    return _PlanOutput(
-        found.plan,
-        list(found.refused),
-        plain,
-        found.regions,
-        stores.replica_statuses,
-        stores.chosen(),
-    )
+    needs_schemas = choose or (shows_names and not scope.is_raw and may_have_schemas_in(stores))
+    if needs_schemas and (keys := _read_tables(source, found, choose)) is not None:
+        plan = limited_to(plan, keys, plain)
+    if scope.start_ts and not scope.is_raw and not read_all:
+        plan = plan_changes(plan, stores, scope.start_ts, scope.end_ts, source.context.executor)
+    return _PlanOutput(plan, list(found.refused), plain, stores.replica_statuses, stores.chosen())
 
 
 def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
@@ -311,54 +272,19 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
     return choose
 
 
-def _with_tables(
-    plan_output: _PlanOutput,
-    request: SourceRequest,
-    stores: Stores,
-    choose: Choose | None,
-    remote: Executor | None,
-) -> _PlanOutput:
-    """Read the TiDB table schemas from the stores, so that `bkctl ranges` can print table names.
-
-    If the user selected tables by name, `choose` is a function that returns their key ranges, and
-    the result is `plan_output` limited to those ranges. Otherwise `plan_output` is returned
-    unchanged.
-    """
-    from bkctl.source.plan.build_plan import may_have_schemas_in
-
-    if choose is None and not may_have_schemas_in(stores):
-        return plan_output
-    from bkctl.process.events import Listener
-    from bkctl.source.dispatch.local_executor import backup_workers
-    from bkctl.source.model.context import Reading, RunContext
-    from bkctl.source.model.key_coverage import limited_to
-    from bkctl.source.schema_lookup import open_store_schemas
+def _read_tables(source: StoreSource, found: CheckedPlan, choose: Choose | None) -> KeySet | None:
+    """Read the table names for printing, and return the keys that `choose` selects, if given."""
     from bkctl.tidb.schema.table_names import TableNames
 
-    job = Reading(
-        request=request,
-        scope=request.scope,
-        stores=stores,
-        store_id=request.store_id or stores.ident.store_id,
-        start_time=time.time(),
-    )
     try:
-        with (
-            backup_workers(1) if remote is None else contextlib.nullcontext(remote) as workers,
-            open_store_schemas(
-                job, plan_output.regions, RunContext(workers, Listener(), lambda: False)
-            ) as schemas,
-        ):
+        with source.schemas(found, source.request.scope.end_ts) as schemas:
             naming.use(TableNames.of(schemas.all_tables()))
-            if choose is None:
-                return plan_output
-            keys = choose(schemas)
+            return None if choose is None else choose(schemas)
     except BkctlError as e:
         if choose is not None:
             raise
         log.detail("no_names", f"cannot read table names, so table IDs are shown instead: {e}")
-        return plan_output
-    return structs.replace(plan_output, plan=limited_to(plan_output.plan, keys, plan_output.plain))
+        return None
 
 
 def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -> None:

@@ -16,7 +16,6 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from bkctl.backup.parts import part
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.loaded_chain import load_backup
@@ -134,7 +133,7 @@ def test_ranges_that_a_store_read_in_full_replace_the_base(
         """Decide on the store, unknown to seal, that the ranges must be read in full."""
         return replace(plan, ranges=tuple(replace(each, takes_all=True) for each in plan.ranges))
 
-    monkeypatch.setattr(part, "since_base", mark_in_full)
+    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", mark_in_full)
     after.parts(0, 1, 0)
     report = after.seal().document
     assert report["total_kvs"] > 0
