@@ -47,7 +47,7 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	$(BIN)/pytest tests/integration -n 0 -vv -rsf
 
-check: format lint types imports collect  ## run everything that CI runs
+check: format lint types imports collect  ## run all static checks and tests
 	$(MAKE) test ALL=1
 
 format: $(STAMP)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
 
@@ -99,6 +100,7 @@ def test_a_tree_of_any_depth_is_removed(tmp_path: Path) -> None:
         os.close(handle)
         handle = below
     os.close(handle)
+    gc.collect()  # Files of earlier tests must not be closed meanwhile.
     before = len(os.listdir("/proc/self/fd"))
     with opened_folder(tmp_path) as parent:
         remove_tree(parent, "d")
