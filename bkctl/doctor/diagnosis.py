@@ -29,6 +29,7 @@ class Rescue(Struct, frozen=True):
 
     - `ignores_regions`: whether all keys are read as one range (`--region-map none`).
     - `waits_for_locks`: whether locks of running transactions have to be waited for.
+    - `plans_only`: whether its trial stops before the scan.
     """
 
     stores: tuple[StoreCheck, ...]
@@ -39,6 +40,7 @@ class Rescue(Struct, frozen=True):
     allows_minority: bool = False
     allows_gaps: bool = True
     waits_for_locks: bool = False
+    plans_only: bool = False
 
 
 class Diagnosis(Struct, frozen=True):

@@ -16,6 +16,7 @@ from bkctl.errors import (
     ShortageError,
     WorkerDiedError,
 )
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
@@ -53,6 +54,9 @@ class Trial(Struct):
     - `without_quorum`: the IDs of the Regions without a Raft quorum of undamaged replicas.
     - `minority`: those of them that can be read nevertheless.
     - `names`: TiDB's table names, or None if the stores have no readable schemas.
+    - `voters`: the IDs of the stores with a voter of any Region, even if they were not read.
+    - `most_voters`: the greatest number of voters that a Region has.
+    - `newest_ts`: the newest commit timestamp in the stores, or 0 if unknown.
     """
 
     outcome: Outcome | None = None
@@ -61,6 +65,9 @@ class Trial(Struct):
     without_quorum: tuple[int, ...] = ()
     minority: tuple[int, ...] = ()
     names: TableNames | None = None
+    voters: frozenset[int] = frozenset()
+    most_voters: int = 0
+    newest_ts: int = 0
 
     @property
     def lost(self) -> tuple[UncoveredKeys, ...]:
@@ -106,17 +113,17 @@ class Trial(Struct):
         return bool(self.error and self.minority)
 
 
-def run_trial(request: SourceRequest, context: RunContext) -> Trial:
+def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True) -> Trial:
     """Read the stores as a full backup does, and return the outcome, even if it is a failure.
 
-    Raise only the errors that say nothing about the stores: CancelledError, ShortageError,
-    AccessError and WorkerDiedError.
+    Without `scans`, the outcome is that of the plan alone. Raise only the errors that say nothing
+    about the stores: CancelledError, ShortageError, AccessError and WorkerDiedError.
     """
     trial = Trial()
     try:
         with (
             holding_gc(request),
-            opened_stores(request, context, partial(_read, trial)) as outcome,
+            opened_stores(request, context, partial(_read, trial, scans=scans)) as outcome,
         ):
             trial.outcome = outcome
     except _NOT_FINDINGS:
@@ -130,10 +137,10 @@ def run_trial(request: SourceRequest, context: RunContext) -> Trial:
     return trial
 
 
-def _read(trial: Trial, source: StoreSource) -> Outcome:
+def _read(trial: Trial, source: StoreSource, *, scans: bool) -> Outcome:
     """Plan and scan the stores, and note their Regions and table names in `trial`."""
     _note_regions(trial, source.stores)
-    trial.names = _table_names(source.stores)
+    trial.names = _table_names(source.stores) if scans else None
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)
@@ -141,12 +148,15 @@ def _read(trial: Trial, source: StoreSource) -> Outcome:
     read = source.plan(job, found)
     if is_refused(job, read):
         return refusal_outcome(job, read)
+    if not scans:
+        return outcome_of(job, read, RunResult(failures=list(read.refused)))
     if read.is_damaged:
         job = allow_omission(job)
     result = _scan(job, read, source.context)
     if has_unreadable_keys(job, result):
         job = allow_omission(job)
         result = _scan(job, read, source.context)
+    trial.newest_ts = 0 if result.newest_ts == MAX_TS else result.newest_ts
     return outcome_of(job, read, result)
 
 
@@ -172,6 +182,9 @@ def _note_regions(trial: Trial, stores: Stores) -> None:
         trial.regions = len(ids)
         trial.without_quorum = tuple(each for each in ids if choices[each].lacking)
         trial.minority = regions.minority
+        configs = [choices[each].config for each in ids]
+        trial.voters = frozenset(n for each in configs for n in (*each.voters, *each.outgoing))
+        trial.most_voters = max((len(each.voters) for each in configs), default=0)
 
 
 def _table_names(stores: Stores) -> TableNames | None:

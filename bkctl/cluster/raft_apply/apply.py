@@ -26,7 +26,7 @@ from bkctl.cluster.raft_apply.log_position import (
 )
 from bkctl.cluster.raft_apply.replica import ContradictionError, RejectedError, Replica
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
-from bkctl.cluster.raft_apply.unapplied import complete_through
+from bkctl.cluster.raft_apply.unapplied import complete_through, highest_new_id
 from bkctl.cluster.raft_apply.write_commands import FindSst, Writer
 from bkctl.cluster.raft_log.log import RaftLog, parse_command
 from bkctl.cluster.raft_log.unsupported import UnsupportedLogError, unknown_number
@@ -49,6 +49,7 @@ class ApplyProgress(Struct):
       of this Region's last entries, and `agreed` is the index of the last copy that was applied.
     - `through`: a timestamp such that the entries left unapplied write only later versions. It is
       0 if unknown, and None if those entries contain no writes.
+    - `unapplied_id`: the highest Region, peer or store ID that those entries add, or 0.
     """
 
     replica: Replica
@@ -58,6 +59,7 @@ class ApplyProgress(Struct):
     trouble: CorruptionError | None = None
     agreed: int = 0
     through: int | None = None
+    unapplied_id: int = 0
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
         """Advance the replica's applied index to this Raft entry, and count the entry and its
@@ -134,7 +136,7 @@ class Applier:
             if is_done and not progress.entries and not replica.is_changed:
                 # Most Regions have nothing to apply, so do not keep them in memory.
                 del self._progress[region_id]
-                progress.through = self._recovery_point(progress)
+                self._examine_unapplied(progress)
                 yield progress
         self._apply_split_regions()
         for apply_limit in self._later_passes:
@@ -144,15 +146,17 @@ class Applier:
             self._apply_split_regions()
         for progress in self._progress.values():
             self._replicas.write(progress.replica)
-            progress.through = self._recovery_point(progress)
+            self._examine_unapplied(progress)
             yield progress
 
-    def _recovery_point(self, progress: ApplyProgress) -> int | None:
+    def _examine_unapplied(self, progress: ApplyProgress) -> None:
         if not progress.above or progress.log_position is None:
-            return None
-        replica = progress.replica
-        first, last = replica.applied + 1, progress.log_position.last_index
-        return complete_through(self._log, replica.region.id, first, last)
+            return
+        region_id = progress.replica.region.id
+        first, last = progress.replica.applied + 1, progress.log_position.last_index
+        progress.through = complete_through(self._log, region_id, first, last)
+        if progress.through == 0:  # Otherwise, none of the entries changes the Region.
+            progress.unapplied_id = highest_new_id(self._log, region_id, first, last)
 
     def _apply_split_regions(self) -> None:
         """Apply the logs of Regions created by splits, and retry merges that

@@ -58,6 +58,7 @@ class ReplicaStatus(Struct, frozen=True):
       merged into. While the merge is pending, the version is the one from when it was prepared.
     - `through` is the TSO up to which the unapplied entries contain no writes. It is 0 if unknown,
       and None if they contain no writes at all.
+    - `unapplied_id` is the highest Region, peer or store ID that those entries add, or 0.
     """
 
     region_id: Count
@@ -82,6 +83,7 @@ class ReplicaStatus(Struct, frozen=True):
     peer_ids: tuple[tuple[Count, Count], ...] = ()
     merge_target: tuple[Count, Count] | None = None
     through: Count | None = None
+    unapplied_id: Count = 0
 
     @property
     def above(self) -> int:
@@ -136,6 +138,7 @@ def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
         peer_ids=tuple((peer.store_id, peer.id) for peer in region.peers),
         merge_target=_merge_target(replica),
         through=progress.through,
+        unapplied_id=progress.unapplied_id,
     )
 
 

@@ -1,4 +1,4 @@
-"""Computes the recovery point of a replica that has unapplied Raft log entries.
+"""Examines the unapplied Raft log entries of a replica, for its recovery point and for new IDs.
 
 Entries after the known commit index may already be acknowledged; only the next Raft election
 decides their fate. Everything committed before the lowest timestamp in them is in the KV store.
@@ -6,6 +6,7 @@ decides their fate. Everything committed before the lowest timestamp in them is 
 
 from __future__ import annotations
 
+import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from bkctl.cluster.raft_log.log import RaftLog
     from bkctl.codec.proto import eraftpb_pb2
@@ -52,6 +53,27 @@ def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int
     except (CorruptionError, UnsupportedLogError):
         return 0  # not an error, because the unreadable entries were not going to be applied
     return None if least is None else max(0, least - 1)
+
+
+def highest_new_id(log: RaftLog, region_id: int, first: int, last: int) -> int:
+    """Return the highest ID that the splits and peer changes in some Raft entries assign, or 0.
+
+    The entries have the indexes `first` to `last`. Unreadable ones end the search.
+    """
+    highest = 0
+    with contextlib.suppress(CorruptionError, UnsupportedLogError):
+        for command in map(parse_command, log.entries(region_id, first, last + 1)):
+            if command is not None and command.HasField("admin_request"):
+                highest = max(highest, *_new_ids(command.admin_request))
+    return highest
+
+
+def _new_ids(request: raft_cmdpb_pb2.AdminRequest) -> Iterator[int]:
+    for split in (request.split, *request.splits.requests):
+        yield split.new_region_id
+        yield from split.new_peer_ids
+    for change in (request.change_peer, *request.change_peer_v2.changes):
+        yield from (change.peer.id, change.peer.store_id)
 
 
 def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:

@@ -34,6 +34,8 @@ class TikvConfig(Struct, frozen=True):
     - `kms_region`, `kms_vault`: the AWS region or the URL of the Azure key vault that has that key.
     - `reserve_space`: the free bytes below which TiKV rejects writes, or None if unknown.
     - `capacity`: the bytes of its volume that TiKV may use, or 0 for all.
+    - `pd_endpoints`: PD's addresses.
+    - `tls_files`: the CA, certificate and key files for connecting to PD, or none without TLS.
     """
 
     path: Path
@@ -46,6 +48,8 @@ class TikvConfig(Struct, frozen=True):
     kms_vault: str = ""
     reserve_space: int | None = None
     capacity: int = 0
+    pd_endpoints: tuple[str, ...] = ()
+    tls_files: tuple[str, ...] = ()
 
 
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
@@ -80,7 +84,9 @@ def _parse(path: Path) -> TikvConfig:
             "--api-version for a RawKV store and --master-key for an encrypted store"
         ) from None
     storage = _table(document, "storage")
-    encryption = _table(_table(document, "security"), "encryption")
+    security = _table(document, "security")
+    encryption = _table(security, "encryption")
+    tls_files = tuple(_text(security, name) for name in ("ca-path", "cert-path", "key-path"))
     keys = [_table(encryption, name) for name in ("master-key", "previous-master-key")]
     files = [_text(key, "path") for key in keys if key.get("type") == "file"]
     kms = next((key for key in keys if key.get("type") == "kms"), {})
@@ -95,6 +101,8 @@ def _parse(path: Path) -> TikvConfig:
         _text(_table(kms, "azure"), "keyvault-url"),
         _size(storage, "reserve-space"),
         _size(_table(document, "raftstore"), "capacity") or 0,
+        _texts(_table(document, "pd"), "endpoints"),
+        tls_files if all(tls_files) else (),
     )
 
 
@@ -112,3 +120,8 @@ def _table(table: dict[str, Any], name: str) -> dict[str, Any]:
 def _text(table: dict[str, Any], name: str) -> str:
     found = table.get(name)
     return found if isinstance(found, str) else ""
+
+
+def _texts(table: dict[str, Any], name: str) -> tuple[str, ...]:
+    found = table.get(name)
+    return tuple(each for each in found if isinstance(each, str)) if isinstance(found, list) else ()
