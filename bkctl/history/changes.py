@@ -16,7 +16,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import TableRows
 
-INSERT, UPDATE, DELETE = OPERATIONS = ("insert", "update", "delete")
+INSERT, UPDATE, DELETE = "insert", "update", "delete"
 BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
 
 

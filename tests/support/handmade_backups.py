@@ -18,6 +18,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.storage.local import LocalStorage
+from tests.support.plain_readers import count_record
 
 START_TS, END_TS = 0, 100
 Record = tuple[bytes, bytes]
@@ -81,11 +82,11 @@ class MadeBackup:
             if self.is_raw:
                 counted.add_raw(ByteStrings.of([key]), ByteStrings.of([value]))
             elif cf == "default":
-                counted.add_one(key[1:-8], value)
+                count_record(counted, key[1:-8], value)
             elif (record := parse_write(value)).short_value is not None:
-                counted.add_one(key[1:-8], record.short_value)
+                count_record(counted, key[1:-8], record.short_value)
             elif value[:1] == b"D":
-                counted.add_one(key[1:-8], b"")
+                count_record(counted, key[1:-8], b"")
         return counted
 
     def publish(self) -> None:

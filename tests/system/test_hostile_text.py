@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from bkctl.repository.backupmeta.meta import decode_meta, encode_meta
+from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.sst.write.table_builder import TableBuilder
 from examples.make_store import END_TS
 from tests.conftest import SampleStore
 from tests.support.console import bkctl
 from tests.support.handmade_backups import MadeBackup, put
+from tests.support.plain_readers import decode_meta
 from tests.support.take_backup import backup, regions_from
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\u202e\u2028\x9b31m\n\x7f"

@@ -40,7 +40,6 @@ from bkctl.store.titan.manifest import FOLDER
 _WRITE_BUFFER = 16 << 20
 _BLOCK_CACHE, _BLOCK_SIZE, _FORMAT_VERSION = 8 << 20, 32 << 10, 5
 _BATCH_BYTES = 1 << 20
-_BATCH_RECORDS = 4096
 
 
 class RocksKv:

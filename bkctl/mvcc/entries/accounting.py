@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from bkctl.codec.crc64 import crc64, xored_crcs, xored_crcs_of_one_length
+from bkctl.codec.crc64 import xored_crcs, xored_crcs_of_one_length
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, folded, transposed
 from bkctl.errors import CorruptionError
@@ -53,13 +53,6 @@ class Accounting:
         self.total_kvs += other.total_kvs
         self.total_bytes += other.total_bytes
         self.crc64xor ^= other.crc64xor
-
-    def add_one(self, encoded_key: bytes, value: bytes) -> None:
-        """Add one record with a memcomparable key to the record count, byte count and checksum."""
-        raw_key = decode(encoded_key)
-        self.total_kvs += 1
-        self.total_bytes += len(raw_key) + len(value)
-        self.crc64xor ^= crc64(raw_key + value)
 
     def add_raw(self, data_keys: ByteStrings, values: ByteStrings) -> None:
         """Add RawKV records to the record count, byte count and checksum.

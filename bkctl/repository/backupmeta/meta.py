@@ -15,7 +15,6 @@ include TiDB table schemas (see `table_meta`).
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 
 from msgspec import Struct
 
@@ -140,9 +139,6 @@ class BackupMeta(Struct, frozen=True):
     is_partial: bool = False
 
 
-ObjectReader = Callable[[str], bytes]
-
-
 def encode_meta(meta: BackupMeta) -> bytes:
     """Serialize backup metadata deterministically, regardless of the order of its files."""
     message = backup_pb2.BackupMeta(
@@ -191,28 +187,6 @@ def file_message(file: BackupFile) -> backup_pb2.File:
         cipher_iv=file.cipher_iv,
         content=file.content,
     )
-
-
-def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = None) -> BackupMeta:
-    """Parse the bytes of a backupmeta file, in format version 0 or 1.
-
-    `source` is the name of the file for error messages. Version 1 may spread the metadata over
-    additional files; the callback `read_object` reads one by name, and its errors propagate. Raise
-    CorruptionError if the metadata is invalid.
-    """
-
-    def open_object(name: str, iv: bytes) -> AbstractContextManager[StoredObject]:
-        assert read_object is not None
-        if iv:
-            raise CorruptionError(
-                f"{source}: cannot read the backup metadata without a key, because its file "
-                f"{name} is encrypted; specify --crypter.method and --crypter.key-file"
-            )
-        return nullcontext(StoredObject.of_bytes(read_object(name)))
-
-    contents = _Contents(lambda: MAX_FILES)
-    opener = None if read_object is None else open_object
-    return contents.of(walk_meta(StoredObject.of_bytes(data), source, contents, opener))
 
 
 def read_meta(

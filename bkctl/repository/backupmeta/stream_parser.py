@@ -80,7 +80,7 @@ OpenObject = Callable[[str, bytes], AbstractContextManager[StoredObject]]
 
 
 def walk_meta(
-    stored: StoredObject, source: str, sink: Sink, open_object: OpenObject | None = None
+    stored: StoredObject, source: str, sink: Sink, open_object: OpenObject
 ) -> backup_pb2.BackupMeta:
     """Parse a backupmeta file, pass each of its entries to `sink`, and return its header fields.
 
@@ -103,7 +103,7 @@ def walk_meta(
 class _Walk:
     """Parses a backupmeta file and the tree of metadata index files that it refers to."""
 
-    def __init__(self, source: str, sink: Sink, open_object: OpenObject | None) -> None:
+    def __init__(self, source: str, sink: Sink, open_object: OpenObject) -> None:
         self._source, self._sink, self._open = source, sink, open_object
         self._files = self._raw_ranges = self._objects = self._bytes = 0
         self._index = 0
@@ -222,11 +222,6 @@ class _Walk:
         if self._index in _UNOPENED:
             return
         where = f"{self._source}: index object {name}"
-        if self._open is None:
-            raise CorruptionError(
-                f"{where} is needed to read the backup metadata but is not available; keep all "
-                "files of the backup directory together"
-            )
         with self._open(name, entry.cipher_iv) as stored:
             self._objects += 1
             self._bytes += stored.size

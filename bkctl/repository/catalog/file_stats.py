@@ -102,14 +102,6 @@ def file_column_family(file: BackupFile) -> str:
     return file.cf or (origin.cf if origin else "") or "default"
 
 
-def total(files: Iterable[BackupFile]) -> Totals:
-    """Add up the record counts and sizes of backup files."""
-    totals = Totals()
-    for file in files:
-        totals = totals.plus(file)
-    return totals
-
-
 def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
     """Sum the counts and sizes of backup files per column family, sorted by its name."""
     by_family: dict[str, Totals] = {}

@@ -255,24 +255,6 @@ class SstReader:
         with located(self.name, handle.offset):
             return data_entries(self._plain_data(handle, ahead=ahead), trailers)
 
-    def block_entries(
-        self, trailers: list[int] | None = None
-    ) -> Iterator[tuple[int, list[bytes], list[bytes]]]:
-        """Yield (offset, user keys, values) for each data block.
-
-        Raise CorruptionError for any record that is not a value (such as a deletion or merge
-        operand) and for range deletions, because backup files have none. If `trailers` is given,
-        accept all records and fill the list with `sequence number << 8 | kind` for each record of
-        the block just yielded.
-        """
-        if trailers is None:
-            self.check_values_only()
-        for entry in self._data_index():
-            if trailers is not None:
-                trailers.clear()
-            keys, values = self.read_entries(entry.handle, trailers)
-            yield entry.handle.offset, keys, values
-
     def entries(
         self, start: bytes | None = None, *, ahead: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:

@@ -86,11 +86,6 @@ class ColumnScan:
         """Whether the scan still uses its fastest reader, which merges SST files in batches."""
         return self._ours is not None and not isinstance(self._ours, RowScan)
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether the scan has fallen back to RocksDB's own iterator."""
-        return self._plain is not None
-
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next keys and values (a few MiB, or one large record), or None at the end.
 

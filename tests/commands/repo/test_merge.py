@@ -16,12 +16,13 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
-from bkctl.repository.backup_dir.report import RangeError, Report
+from bkctl.repository.backup_dir.report import RangeError
 from bkctl.ui.terminal.output import exact
 from tests.commands.backup.test_command_killed import let_run, wait_until_gone
 from tests.maintain.merge.chains import END, WEEK, shared_chain
 from tests.support.console import bkctl
 from tests.support.oracles import read_oracle, require_shared
+from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds, some
 
 FULL = "20230310T164636.878Z-full"
@@ -115,7 +116,7 @@ def test_ranges_that_fail_for_another_reason_end_with_3(
 ) -> None:
     def fail(request: MergeRequest, *_: object) -> MergeResult:
         done = plan_merge(request)
-        report = Report.from_json((week / "b0" / "report.json").read_bytes(), "b0")
+        report = decode_report((week / "b0" / "report.json").read_bytes(), "b0")
         error = RangeError(2, b"", b"", "storage", "no space left")
         return replace(done, report=replace(report, status="partial", errors=(error,)))
 

@@ -14,11 +14,12 @@ from bkctl import __version__
 from bkctl.errors import UsageError
 from bkctl.maintain.check.metadata import check_metadata
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, decode_meta, encode_meta
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, encode_meta
 from examples.make_store import MID_TS
 from tests.conftest import SampleStore
 from tests.support.handmade_backups import MadeBackup, check_all, existing, put
 from tests.support.oracles import require_shared
+from tests.support.plain_readers import decode_meta
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
 

@@ -17,6 +17,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.accounting import Accounting
+from tests.support.plain_readers import count_record
 
 CHECK = 0x995DC9BBDF1939FA
 
@@ -56,7 +57,7 @@ def test_one_long_key_does_not_pad_all_keys_to_its_length():
     finally:
         tracemalloc.stop()
     for key in keys:
-        singly.add_one(key, b"v")
+        count_record(singly, key, b"v")
     assert (columns.total_bytes, columns.crc64xor) == (singly.total_bytes, singly.crc64xor)
 
 
@@ -69,7 +70,7 @@ def test_batch_totals_equal_per_record_totals(
     rows, singly = Accounting(), Accounting()
     rows.add_entries(ByteStrings.of(keys), ByteStrings.of(values))
     for key, value in zip(keys, values, strict=True):
-        singly.add_one(key, value)
+        count_record(singly, key, value)
     assert (rows.total_kvs, rows.total_bytes, rows.crc64xor) == (
         singly.total_kvs,
         singly.total_bytes,
@@ -85,7 +86,7 @@ def test_keys_of_one_length_with_values_of_many_lengths(longest: int) -> None:
     rows, singly = Accounting(), Accounting()
     rows.add_entries(ByteStrings.of(keys), ByteStrings.of(values))
     for key, value in zip(keys, values, strict=True):
-        singly.add_one(key, value)
+        count_record(singly, key, value)
     assert (rows.total_bytes, rows.crc64xor) == (singly.total_bytes, singly.crc64xor)
 
 
@@ -122,7 +123,7 @@ def test_entries_of_any_length_match_per_record_totals(records: list[tuple[bytes
     keys = [encode(key) for key, _ in records]
     columns.add_entries(ByteStrings.of(keys), ByteStrings.of([value for _, value in records]))
     for key, (_, value) in zip(keys, records, strict=True):
-        singly.add_one(key, value)
+        count_record(singly, key, value)
     assert (columns.total_kvs, columns.total_bytes, columns.crc64xor) == (
         singly.total_kvs,
         singly.total_bytes,
@@ -141,7 +142,7 @@ def test_a_key_that_cannot_be_decoded_is_corruption(keys: list[bytes], data: st.
     strings = ByteStrings.of(keys)
     try:
         for key in keys:
-            singly.add_one(key, b"")
+            count_record(singly, key, b"")
     except CorruptionError:
         with pytest.raises(CorruptionError):
             columns.add_entries(strings, ByteStrings.of([b""] * len(keys)))

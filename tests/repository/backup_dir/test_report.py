@@ -10,6 +10,7 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
+from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds
 
 U64 = st.integers(0, 2**64 - 1)
@@ -106,17 +107,17 @@ def test_the_document_has_the_promised_fields() -> None:
 
 
 def test_a_time_that_is_not_known_is_left_empty() -> None:
-    assert Report.from_json(REPORT.to_json(), "x").started_at == REPORT.started_at
+    assert decode_report(REPORT.to_json(), "x").started_at == REPORT.started_at
     document = REPORT.to_json_dict()
     document["started_at"] = ""
-    assert Report.from_json(json.dumps(document).encode(), "x").started_at == 0
+    assert decode_report(json.dumps(document).encode(), "x").started_at == 0
 
 
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(REPORTS)
 def test_encoding_and_decoding_round_trips(report: Report) -> None:
-    assert Report.from_json(report.to_json(), "x") == report
+    assert decode_report(report.to_json(), "x") == report
 
 
 def test_unknown_fields_are_skipped_and_optional_ones_may_be_absent() -> None:
@@ -124,7 +125,7 @@ def test_unknown_fields_are_skipped_and_optional_ones_may_be_absent() -> None:
     document["new"] = {"a": [1]}
     for name in ("skipped", "gaps", "storage", "started_at", "codec"):
         del document[name]
-    report = Report.from_json(json.dumps(document).encode(), "x")
+    report = decode_report(json.dumps(document).encode(), "x")
     assert (report.name, report.errors, report.gaps) == ("n", REPORT.errors, ())
 
 
@@ -162,7 +163,7 @@ def test_a_field_of_the_wrong_type_is_named_in_a_corruption_error(
     document = REPORT.to_json_dict()
     document[field] = value
     with pytest.raises(CorruptionError, match=rf"here.*(field {field}|start_key|total)"):
-        Report.from_json(json.dumps(document).encode(), "here")
+        decode_report(json.dumps(document).encode(), "here")
 
 
 @pytest.mark.parametrize(
@@ -170,4 +171,4 @@ def test_a_field_of_the_wrong_type_is_named_in_a_corruption_error(
 )
 def test_an_invalid_report_raises_a_corruption_error(data: bytes) -> None:
     with pytest.raises(CorruptionError, match="x: "):
-        Report.from_json(data, "x")
+        decode_report(data, "x")

@@ -15,11 +15,11 @@ from bkctl.repository.backupmeta.meta import (
     BackupFile,
     BackupMeta,
     RawRange,
-    decode_meta,
     encode_meta,
     open_end,
 )
 from bkctl.repository.backupmeta.stream_parser import MAX_INDEX_DEPTH
+from tests.support.plain_readers import decode_meta
 
 REAL = Path(__file__).parents[4] / "shared" / "br-raw-v5.2.1" / "backupmeta"
 
@@ -187,17 +187,6 @@ def test_an_index_object_without_a_hash_is_accepted() -> None:
     objects.put("node", backup_pb2.MetaFile())
     data = indexed(backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node")]))
     assert decode_meta(data, "x", objects.read).files == ()
-
-
-def test_an_index_needs_its_objects_and_cannot_be_encrypted() -> None:
-    data = indexed(backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node")]))
-    with pytest.raises(CorruptionError, match="node is needed"):
-        decode_meta(data, "x")
-    data = indexed(
-        backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node", cipher_iv=b"1234")])
-    )
-    with pytest.raises(CorruptionError, match="node is encrypted"):
-        decode_meta(data, "x", lambda name: b"")
 
 
 def test_errors_from_reading_an_index_object_propagate() -> None:

@@ -21,6 +21,7 @@ from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import FAMILIES
 from tests.cluster.test_replica_selection import VOTERS, left_of, region_of
 from tests.support.console import bkctl
+from tests.support.plain_readers import block_entries
 from tests.system.real_tikv.test_lost_primary import sst_files
 from tests.tidb.stores import pairs_of
 
@@ -63,7 +64,7 @@ def corrupt(store: Path, family: str, raw_key: bytes) -> Path:
     (path,) = sst_files(store / "db", family)
     data = bytearray(path.read_bytes())
     with FileReader(path) as reader:
-        for offset, keys, _ in SstReader(reader, path.name, ingested=True).block_entries([]):
+        for offset, keys, _ in block_entries(SstReader(reader, path.name, ingested=True), []):
             if keys[0][:1] == b"z" and split_versioned(keys[0])[0] == raw_key:
                 data[offset + 5] ^= 1
     path.write_bytes(data)

@@ -22,6 +22,7 @@ from bkctl.sst.format.footer import BlockHandle
 from bkctl.sst.read.reader import SstReader
 from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import BytesReader
+from tests.support.plain_readers import block_entries
 
 RECORDS = records(3000)
 
@@ -37,7 +38,7 @@ def values_of(data: bytes) -> dict[bytes, bytes]:
     trailers: list[int] = []
     found: dict[bytes, bytes] = {}
     last = b""
-    for _, keys, values in SstReader(BytesReader(data), "x.sst").block_entries(trailers):
+    for _, keys, values in block_entries(SstReader(BytesReader(data), "x.sst"), trailers):
         assert last < keys[0]
         last = keys[-1]
         for key, value, trailer in zip(keys, values, trailers, strict=True):

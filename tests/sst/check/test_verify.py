@@ -32,6 +32,7 @@ from tests.sst.table_builder import (
     internal,
     varints,
 )
+from tests.support.plain_readers import block_entries
 from tests.support.soak import rounds
 
 Tune = Callable[[BlockBasedOptions, Options], None]
@@ -204,7 +205,7 @@ def test_each_record_is_passed_on_with_the_offset_of_its_block(tmp_path: Path) -
     assert verify_sst(BytesReader(data), "a.sst", take) == []
     assert seen == [
         (offset, key, value)
-        for offset, keys, values in SstReader(BytesReader(data), "a").block_entries()
+        for offset, keys, values in block_entries(SstReader(BytesReader(data), "a"))
         for key, value in zip(keys, values, strict=True)
     ]
 
@@ -367,7 +368,7 @@ def touch_everything(data: bytes) -> None:
     try:
         sst = SstReader(BytesReader(data), "f", ingested=True)
         list(sst.entries(b"zrow00000050"))
-        list(sst.block_entries([]))
+        list(block_entries(sst, []))
         for handle in sst.blocks():
             sst.read_block(handle)
     except CorruptionError as e:

@@ -23,6 +23,7 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.read.reader import FileReader, SstReader
 from tests.sst.rocks import SHARED, records, write_sst
 from tests.sst.table_builder import BytesReader, TableBuilder, internal
+from tests.support.plain_readers import block_entries
 
 Tune = Callable[[BlockBasedOptions, Options], None]
 CODECS = ["none", "snappy", "zlib", "bz2", "lz4", "lz4hc", "zstd"]
@@ -34,7 +35,7 @@ def read_all(path: Path) -> list[tuple[bytes, bytes]]:
         sst = SstReader(reader, path.name)
         by_block = [
             pair
-            for _, keys, values in sst.block_entries()
+            for _, keys, values in block_entries(sst)
             for pair in zip(keys, values, strict=True)
         ]
         assert list(sst.entries()) == by_block
@@ -223,11 +224,11 @@ def test_records_other_than_values_are_rejected_unless_types_are_requested(tmp_p
     with FileReader(live_store(tmp_path / "db")) as reader:
         sst = SstReader(reader, "live.sst")
         with pytest.raises(CorruptionError, match=r"live\.sst: at offset \d+: .*range deletions"):
-            next(sst.block_entries())
+            next(block_entries(sst))
         with pytest.raises(CorruptionError, match="range deletions"):
             next(sst.entries())
         trailers: list[int] = []
-        [(_, keys, values)] = sst.block_entries(trailers)
+        [(_, keys, values)] = block_entries(sst, trailers)
         assert keys == [b"a", b"a", b"b"]
         assert values == [b"2", b"1", b""]
         assert [trailer & 0xFF for trailer in trailers] == [1, 1, 0]
@@ -239,7 +240,7 @@ def test_trailers_are_those_of_the_block_just_yielded() -> None:
     blocks = [[(internal(b"a", 1, 5), b"")], [(internal(b"b", 0, 4), b"")]]
     trailers: list[int] = []
     seen = []
-    for _ in SstReader(BytesReader(TableBuilder().build(blocks)), "a").block_entries(trailers):
+    for _ in block_entries(SstReader(BytesReader(TableBuilder().build(blocks)), "a"), trailers):
         seen.append(list(trailers))
     assert seen == [[5 << 8 | 1], [4 << 8]]
 
@@ -248,7 +249,7 @@ def test_keys_in_another_order_are_refused() -> None:
     comparator = {"rocksdb.comparator": b"rocksdb.ReverseBytewiseComparator"}
     data = TableBuilder().build([[(internal(b"a"), b"")]], comparator)
     with pytest.raises(CorruptionError, match="ReverseBytewise"):
-        next(SstReader(BytesReader(data), "a").block_entries())
+        next(block_entries(SstReader(BytesReader(data), "a")))
 
 
 def test_a_written_sequence_number_is_accepted_only_from_a_store(tmp_path: Path) -> None:
@@ -277,7 +278,7 @@ def test_errors_name_the_file_and_the_offset(tmp_path: Path) -> None:
     with pytest.raises(
         CorruptionError, match=rf"^in/b\.sst: at offset {handle.offset}: .*checksum"
     ):
-        list(SstReader(BytesReader(bytes(data)), "in/b.sst").block_entries())
+        list(block_entries(SstReader(BytesReader(bytes(data)), "in/b.sst")))
     with pytest.raises(CorruptionError, match=r"^in/b\.sst: at offset 0: not an SST file"):
         SstReader(BytesReader(b"hello"), "in/b.sst")
 

@@ -27,6 +27,7 @@ from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot import snapshot
+from tests.support.plain_readers import decode_report
 
 PAGE = mmap.PAGESIZE
 VALUES = 2000 * 1000
@@ -203,6 +204,6 @@ def test_deleted_files_are_counted_as_held_back(store: Path) -> None:
 def test_the_report_keeps_the_held_back_bytes_and_loads_without_them() -> None:
     report = Report("nightly", "ok", "txn", 0, 1)
     assert b"held_back_bytes" not in report.to_json()
-    assert Report.from_json(report.to_json(), "report.json").held_back_bytes == 0
+    assert decode_report(report.to_json(), "report.json").held_back_bytes == 0
     stored = structs.replace(report, held_back_bytes=5).to_json()
-    assert Report.from_json(stored, "report.json").held_back_bytes == 5
+    assert decode_report(stored, "report.json").held_back_bytes == 5

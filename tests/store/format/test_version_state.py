@@ -15,6 +15,7 @@ from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.open_store import Source, SourceOptions
 from tests.support.backup_schedule import Nights, at
+from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds
 
 
@@ -135,4 +136,4 @@ def test_only_files_ingested_since_the_earlier_state_are_reported(
 def test_the_state_survives_a_round_trip_through_a_report(nights: Nights) -> None:
     lineage = StoreLineage(1, pinned(nights.store.path))
     report = Report("b", "ok", "txn", 0, 10, 1, lineages=(lineage,))
-    assert Report.from_json(report.to_json(), "b").lineages == (lineage,)
+    assert decode_report(report.to_json(), "b").lineages == (lineage,)

@@ -18,6 +18,7 @@ from bkctl.mvcc.format.write import parse_write
 from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.sst.write.writer import Compression, SstWriter
 from tests.support.handmade_backups import Record
+from tests.support.plain_readers import count_record
 
 END_TS = 100
 BR = "BR\nRelease Version: v8.5.4\nGit Branch: HEAD\n"
@@ -116,7 +117,7 @@ class BrArchive:
             return counted
         for key, value in records:
             if cf == "default":
-                counted.add_one(key[1:-8], value)
+                count_record(counted, key[1:-8], value)
             elif (short := parse_write(value).short_value) is not None:
-                counted.add_one(key[1:-8], short)
+                count_record(counted, key[1:-8], short)
         return counted

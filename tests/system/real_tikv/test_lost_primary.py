@@ -14,6 +14,7 @@ from bkctl.mvcc.format.keys import split_versioned
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.format.manifest import read_manifest
 from tests.support.console import bkctl
+from tests.support.plain_readers import block_entries
 from tests.support.real_stores import unpack
 from tests.support.soak import some
 from tests.tidb.stores import pairs_of
@@ -58,7 +59,7 @@ def damage_commits(db_dir: Path, raw_key: bytes) -> None:
     for path in sst_files(db_dir, "write"):
         data = bytearray(path.read_bytes())
         with FileReader(path) as reader:
-            for offset, keys, _ in SstReader(reader, path.name, ingested=True).block_entries([]):
+            for offset, keys, _ in block_entries(SstReader(reader, path.name, ingested=True), []):
                 if any(split_versioned(key)[0] == raw_key for key in keys):
                     data[offset + 5] ^= 1
         path.write_bytes(data)
