@@ -1,12 +1,12 @@
-"""Read the data blocks of an SST file whose index or footer is corrupt or cut off.
+"""Find the blocks of an SST file whose index or footer is corrupt or cut off.
 
-Data blocks follow one another from the start of the file, and each ends in a trailer:
+Blocks follow one another from the start of the file, and each ends in a trailer:
 
-    content | compression type (1) | masked CRC-32C of the content and the type (4)
+    content | compression type (1) | checksum of the content and the type (4)
 
 A block therefore ends at the first type byte that is followed by the checksum of all bytes up to
-it. This works for CRC-32C checksums and format versions 2 to 5, which TiKV and bkctl write into
-backups. In other files, no block is found.
+it. TiKV and bkctl write CRC-32C checksums and format versions 2 to 5, which need nothing from the
+footer. Format 6 mixes a number from the footer into each checksum.
 """
 
 from __future__ import annotations
@@ -14,19 +14,32 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from bkctl.codec.crc32c import crc32c
+import xxhash
+from msgspec import Struct
+
+from bkctl.codec.crc32c import MASK_DELTA, crc32c
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import KIND_VALUE, data_entries
+from bkctl.sst.format.checksums import LAST_BYTE_FACTOR, ChecksumType, context_modifier
 from bkctl.sst.format.compression import Decompressor
 from bkctl.sst.format.file_reader import SstSource
-from bkctl.sst.format.footer import MAX_BLOCK_SIZE
+from bkctl.sst.format.footer import MAX_BLOCK_SIZE, BlockHandle
 
-_FORMAT_VERSION = 2
-_PIECE = 256 << 10
+FORMAT_VERSION = 2
+"""The oldest format whose blocks are compressed like those of all later formats."""
+_PIECE = 64 << 10
 _CHECKSUM_SIZE = 4
-_MASK_DELTA, _U32 = 0xA282EAD8, 0xFFFFFFFF
-# No compression, Snappy, LZ4 or zstd. Runs of zeros are not candidates, so they are passed quickly.
-_TYPE_BYTE = re.compile(rb"[\x00\x01\x04\x07](?=(.{4}))(?!\x00{4})", re.DOTALL)
+_U32 = 0xFFFFFFFF
+# No compression, Snappy, zlib, bzip2, LZ4 or zstd. Runs of zeros are not candidates, so they are
+# passed quickly.
+_TYPE_BYTE = re.compile(rb"[\x00-\x05\x07](?!\x00{4})(?=(.{4}))", re.DOTALL)
+
+
+class Checksums(Struct, frozen=True):
+    """The algorithm of a file's checksums, CRC-32C or XXH3, and the number that format 6 adds."""
+
+    type: ChecksumType = ChecksumType.CRC32C
+    base_context: int = 0
 
 
 def leading_records(reader: SstSource) -> Iterator[tuple[bytes, bytes]]:
@@ -35,30 +48,66 @@ def leading_records(reader: SstSource) -> Iterator[tuple[bytes, bytes]]:
     Stop at the first block that is corrupt or is not a data block. The caller must determine
     whether records are missing.
     """
-    codec, offset, last_key = Decompressor(_FORMAT_VERSION), 0, b""
-    while content := _block_at(reader, offset):
+    codec, last_key = Decompressor(FORMAT_VERSION), b""
+    for handle in leading_blocks(reader, Checksums()):
         trailers: list[int] = []
         try:
-            plain = codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
-            keys, values = data_entries(plain, trailers)
+            keys, values = data_entries(plain_block(reader, handle, codec), trailers)
         except CorruptionError:
             return
         if set(trailers) != {KIND_VALUE} or keys[0] <= last_key:
             return
         yield from zip(keys, values, strict=True)
-        offset, last_key = offset + len(content) + _CHECKSUM_SIZE, keys[-1]
+        last_key = keys[-1]
 
 
-def _block_at(reader: SstSource, start: int) -> bytes:
-    """Return the content and type byte of the block at `start`, or b"" if no checksum matches."""
-    crc = 0
+def leading_blocks(
+    reader: SstSource, checksums: Checksums, offset: int = 0
+) -> Iterator[BlockHandle]:
+    """Yield the blocks of any kind from `offset` on, up to the first that has no valid checksum."""
+    while (handle := _block_at(reader, offset, checksums)) is not None:
+        yield handle
+        offset = handle.end
+
+
+def plain_block(reader: SstSource, handle: BlockHandle, codec: Decompressor) -> bytes:
+    """Decompress a block whose checksum is known to be valid; raise CorruptionError on failure."""
+    content = reader.read_at(handle.offset, handle.size + 1)
+    return codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
+
+
+def _block_at(reader: SstSource, start: int, checksums: Checksums) -> BlockHandle | None:
+    """Return the block at `start`, or None if no checksum matches."""
+    running = _RunningXxh3() if checksums.type is ChecksumType.XXH3 else _RunningCrc32c()
+    modifier = context_modifier(checksums.base_context, start)
     for offset in range(start, min(reader.size, start + MAX_BLOCK_SIZE), _PIECE):
         piece = reader.read_at(offset, min(_PIECE + _CHECKSUM_SIZE, reader.size - offset))
         view, summed = memoryview(piece), 0
         for found in _TYPE_BYTE.finditer(piece):
-            crc, summed = crc32c(view[summed : found.end()], crc), found.end()
-            masked = ((crc >> 15 | crc << 17) + _MASK_DELTA) & _U32
-            if masked == int.from_bytes(found[1], "little"):
-                return reader.read_at(start, offset - start + summed)
-        crc = crc32c(view[summed:_PIECE], crc)
-    return b""
+            computed, summed = running.add(view[summed : found.end()]), found.end()
+            if (computed + modifier) & _U32 == int.from_bytes(found[1], "little"):
+                return BlockHandle(start, offset - start + summed - 1)
+        if summed < min(_PIECE, len(piece)):
+            running.add(view[summed:_PIECE])
+    return None
+
+
+class _RunningCrc32c:
+    _crc = 0
+
+    def add(self, more: memoryview) -> int:
+        """Return the stored checksum of a block that ends with `more`, modulo 2 ** 32."""
+        crc = self._crc = crc32c(more, self._crc)
+        return (crc >> 15 | crc << 17) + MASK_DELTA
+
+
+class _RunningXxh3:
+    def __init__(self) -> None:
+        self._hash = xxhash.xxh3_64()
+
+    def add(self, more: memoryview) -> int:
+        """Return the stored checksum of a block that ends with `more`, modulo 2 ** 32."""
+        self._hash.update(more[:-1])
+        checksum = self._hash.intdigest() ^ more[-1] * LAST_BYTE_FACTOR
+        self._hash.update(more[-1:])
+        return checksum

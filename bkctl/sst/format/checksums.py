@@ -21,7 +21,7 @@ import xxhash
 
 from bkctl.codec.crc32c import masked_crc32c
 
-_LAST_BYTE_FACTOR = 0x6B9083D9
+LAST_BYTE_FACTOR = 0x6B9083D9
 _U32 = 0xFFFFFFFF
 
 
@@ -51,7 +51,7 @@ def checksum_function(checksum_type: ChecksumType) -> Callable[[bytes | memoryvi
 def _xxh3(content: bytes | memoryview) -> int:
     if not content:
         return 0
-    return (xxhash.xxh3_64_intdigest(content[:-1]) ^ content[-1] * _LAST_BYTE_FACTOR) & _U32
+    return (xxhash.xxh3_64_intdigest(content[:-1]) ^ content[-1] * LAST_BYTE_FACTOR) & _U32
 
 
 _FUNCTIONS: dict[ChecksumType, Callable[[bytes | memoryview], int]] = {

@@ -105,6 +105,12 @@ def is_magic(tail: bytes) -> bool:
     return tail in (_MAGIC, _LEGACY_MAGIC)
 
 
+def checksum_fields(raw: bytes) -> tuple[int, int]:
+    """Return the checksum type and context base that a possibly corrupt or partial footer has."""
+    is_extended = raw[1:5] == _EXTENDED_MAGIC
+    return raw[0] if raw else 0, int.from_bytes(raw[9:13], "little") if is_extended else 0
+
+
 def encode_handle(handle: BlockHandle) -> bytes:
     """Encode a block handle as two varints: offset and size."""
     return encode_uvarint(handle.offset) + encode_uvarint(handle.size)

@@ -15,12 +15,14 @@ class UncertainKeys(Struct, frozen=True):
 
     `lower` and `upper` are the range `[lower, upper)`, in the form that RocksDB stores. `why` names
     the corrupt file and the consequence. `has_lost_records` is set if records are known to be gone.
+    `is_raw_only` is set if transactional data is not affected.
     """
 
     why: str
     lower: bytes = DATA_START
     upper: bytes = DATA_END
     has_lost_records: bool = False
+    is_raw_only: bool = False
 
 
 class DamageLog:

@@ -83,8 +83,8 @@ def manifest_name(content: bytes, db_dir: Path) -> str:
     return match.group(1).decode()
 
 
-def open_sized(path: Path, size: int, listed_by: str) -> int:
-    """Open a store file, check that it has `size` bytes, and return its file descriptor.
+def open_sized(path: Path, size: int | None, listed_by: str) -> int:
+    """Open a store file, check that it has `size` bytes if given, and return its file descriptor.
 
     `listed_by` is a phrase for the error message, such as "the MANIFEST lists this file". Raise
     CorruptionError if the file is missing or has another size, and SourceError if it cannot be
@@ -99,12 +99,15 @@ def open_sized(path: Path, size: int, listed_by: str) -> int:
     except OSError as e:
         raise read_failure(f"{path}:", e) from None
     found = os.fstat(descriptor).st_size
-    if found != size:
+    if size is not None and found != size:
         os.close(descriptor)
-        raise CorruptionError(
-            f"{path}: wrong file size: the file is {found} bytes, the MANIFEST says {size}"
-        )
+        raise CorruptionError(describe_size(path, found, size))
     return descriptor
+
+
+def describe_size(path: Path | str, found: int, listed: int) -> str:
+    """Return the message for a file whose size is not the one in the MANIFEST."""
+    return f"{path}: wrong file size: the file is {found} bytes, the MANIFEST says {listed}"
 
 
 def link_open(link: Path, descriptor: int, original: Path) -> None:

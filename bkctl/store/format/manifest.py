@@ -143,6 +143,7 @@ class LiveFile(Struct, frozen=True):
     largest_key: bytes
     largest_sequence: int
     family_id: int = 0
+    smallest_sequence: int = 0
 
     @property
     def name(self) -> str:
@@ -434,4 +435,5 @@ def _live_file(entry: bytes, family_id: int, family: str) -> LiveFile:
         file.largest_key,
         file.largest_sequence,
         family_id,
+        file.smallest_sequence or 0,
     )

@@ -5,14 +5,14 @@ See `bkctl.store.format.version_edit` for the format. Only private copies are ev
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 
 from bkctl.codec.log import read_records, write_records
 from bkctl.codec.varint import encode_uvarint
 from bkctl.store.format.manifest import ColumnFamily, LiveFile, ManifestState, VersionSet
-from bkctl.store.format.version_edit import MIN_LOG_TO_KEEP
+from bkctl.store.format.version_edit import MIN_LOG_TO_KEEP, internal_bounds
 
 _FAMILY_ID = encode_uvarint(200)
 _DELETED_FILE = encode_uvarint(6)
@@ -64,6 +64,22 @@ def without_files(
     """
     records = read_records(blocks, path, torn_tail_ok=True)
     yield from write_records(chain(records, _deletions(files)))
+
+
+def with_sizes(
+    blocks: Iterable[bytes], path: Path, sizes: Mapping[LiveFile, int]
+) -> Iterator[bytes]:
+    """Yield a copy of a MANIFEST in which SST files that were rewritten have their new `sizes`.
+
+    Their entries keep the exact key bounds, and lose the fields that identify the old content.
+    """
+    versions = VersionSet()
+    for record in read_records(blocks, path, torn_tail_ok=True):
+        versions.apply(record)
+    for file, size in sizes.items():
+        entries = versions.families[file.family_id].files
+        entries[file.number] = _entry(file, size, *internal_bounds(entries[file.number]))
+    return without_history(versions)
 
 
 def with_files(
@@ -134,11 +150,15 @@ def _text(text: bytes) -> bytes:
 
 
 def _addition(file: LiveFile) -> bytes:
-    edit = [_FAMILY_ID, encode_uvarint(file.family_id), _NEW_FILE]
-    edit += map(encode_uvarint, (file.level, file.number, file.size))
-    edit += (_text(file.smallest_key + _FIRST_TRAILER), _text(file.largest_key + _LAST_TRAILER))
-    edit += (encode_uvarint(0), encode_uvarint(file.largest_sequence))
-    return b"".join(edit)
+    bounds = file.smallest_key + _FIRST_TRAILER, file.largest_key + _LAST_TRAILER
+    return _FAMILY_ID + encode_uvarint(file.family_id) + _entry(file, file.size, *bounds)
+
+
+def _entry(file: LiveFile, size: int, smallest: bytes, largest: bytes) -> bytes:
+    entry = [_NEW_FILE, *map(encode_uvarint, (file.level, file.number, size))]
+    entry += (_text(smallest), _text(largest))
+    entry += map(encode_uvarint, (file.smallest_sequence, file.largest_sequence))
+    return b"".join(entry)
 
 
 def _deletions(files: Iterable[LiveFile]) -> Iterator[bytes]:

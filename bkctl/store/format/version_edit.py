@@ -174,6 +174,15 @@ def decode_file(record: bytes, pos: int = 0) -> FileEntry:
     return FileEntry(level, number, size, *keys, first_sequence, last_sequence, min_log, pos)
 
 
+def internal_bounds(entry: bytes) -> tuple[bytes, bytes]:
+    """Return the first and last key of a valid file entry, with sequence number and type."""
+    tag, pos = decode_uvarint(entry, 0)
+    for _ in range(4 if tag == _FILE_WITH_PATH else 3):
+        pos = decode_uvarint(entry, pos)[1]
+    smallest, pos = _string(entry, pos)
+    return smallest, _string(entry, pos)[0]
+
+
 def _unsupported(what: str) -> SourceError:
     return SourceError(
         f"unsupported MANIFEST {what}: bkctl reads the MANIFESTs of RocksDB 6 to 10 without "

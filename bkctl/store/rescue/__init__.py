@@ -1,1 +1,1 @@
-"""Find or rebuild the list of files of a store whose CURRENT file or MANIFEST is corrupt."""
+"""Recover what the files of a store hold, where its MANIFEST or their own indexes do not say."""

@@ -1,7 +1,9 @@
 """Make the snapshot of a store with corrupt SST files readable, and report the lost key ranges.
 
-    file missing or truncated, or index corrupt   removed from the snapshot's MANIFEST
-    data blocks or filters corrupt                replaced by a copy (`bkctl.sst.check.salvage`)
+    data blocks or filters corrupt     replaced by a copy (`bkctl.sst.check.salvage`)
+    wrong size, footer or index        replaced by its valid blocks (`bkctl.store.rescue.remains`)
+    missing, or no valid block         removed from the snapshot's MANIFEST
+    blob file: size, header or footer  replaced by a copy with a new header and footer
 
 A lost record may be a deletion, or newer than the records of the same key in other files. A key
 therefore counts as lost whenever a corrupt block could have contained it. With `--recovery
@@ -12,15 +14,17 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.process.temp_space import require_temp_space
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.file_reader import FileReader, SstSource
+from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.damage import REBUILD_OPTIONS, UncertainKeys
-from bkctl.store.datadir.snapshot_files import open_plain
+from bkctl.store.datadir.open_and_link import describe_size
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
@@ -30,6 +34,8 @@ TRANSACTION_FAMILIES = ("write", "lock")
 
 _REGIONS = "raft"
 _SURVIVORS = "the records in other files are read, so rows may be missing, outdated or deleted"
+_UNDELETED = "its range deletions, if it had any, are lost, so deleted rows can reappear"
+_REPAIRED = "all of its records are valid, and are used"
 _PIECE, _PAGE = 1 << 20, 4096
 _DATA, _DATA_END = b"z", b"{"
 
@@ -62,16 +68,58 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
         yield LostKeys(BLOB_FAMILY, file.smallest_key or _DATA, upper, why, only_values=True)
 
 
-def _make_readable(snapshot: StoreSnapshot, name: str) -> None:
-    """Replace a snapshot file that has I/O errors with a copy in which the bad pages are zeros.
+class Tolerant:
+    """At most the first `size` bytes of a file, with zeros for the pages that have I/O errors.
 
     The records in those pages are detected later, when their checksums do not match.
     """
-    with open_plain(snapshot.db_dir / name) as reader:
-        if all(_readable(reader, at, _PIECE) for at in range(0, reader.size, _PIECE)):
+
+    def __init__(self, reader: FileReader, size: int) -> None:
+        self._reader, self.size = reader, min(size, reader.size)
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        """Return `length` bytes at `offset`, or fewer at the end."""
+        end = min(offset + length, self.size)
+        if end <= offset:
+            return b""
+        if whole := _readable(self._reader, offset, end - offset):
+            return whole
+        bounds = [offset, *range(offset - offset % _PAGE + _PAGE, end, _PAGE), end]
+        pages = ((start, stop - start) for start, stop in pairwise(bounds))
+        return b"".join(_readable(self._reader, *page) or bytes(page[1]) for page in pages)
+
+
+def copy_of(reader: SstSource) -> Iterator[bytes]:
+    """Yield the content of a file."""
+    return (reader.read_at(at, _PIECE) for at in range(0, reader.size, _PIECE))
+
+
+def _heal_blob(snapshot: StoreSnapshot, blob: BlobFileMeta) -> Iterator[LostKeys]:
+    """Replace a blob file that cannot be opened or has I/O errors; yield the range of its losses.
+
+    A file with corrupt records stays as it is. The keys of those are found by reading all values.
+    """
+    from bkctl.store.titan.blob_file import FOOTER_SIZE, BlobFile, with_new_ends  # loads NumPy
+
+    name = f"{FOLDER}/{blob.name}"
+    display_path = str(snapshot.source / name)
+    with snapshot.open_copy(snapshot.db_dir / name) as reader:
+        tolerant, why = Tolerant(reader, blob.size), ""
+        try:
+            if reader.size != blob.size:
+                raise CorruptionError(describe_size(display_path, reader.size, blob.size))
+            BlobFile(tolerant, display_path)
+        except CorruptionError as e:
+            why = str(e)
+        if not why and all(_readable(reader, at, _PIECE) for at in range(0, blob.size, _PIECE)):
             return
-        pages = [(at, min(_PAGE, reader.size - at)) for at in range(0, reader.size, _PAGE)]
-        snapshot.put_file(name, (_readable(reader, *page) or bytes(page[1]) for page in pages))
+        require_temp_space(snapshot.db_dir, blob.size, f"{display_path}: a repaired copy")
+        pieces = with_new_ends(tolerant, blob.size) if why else copy_of(tolerant)
+        snapshot.replace_file(name, pieces)
+    if tolerant.size < blob.size - FOOTER_SIZE:
+        yield from lost_values({blob: why})
+    elif why:
+        snapshot.damage.repairs.append(f"{why}; its valid records are used")
 
 
 def _readable(reader: FileReader, offset: int, length: int) -> bytes:
@@ -90,9 +138,10 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
+    sizes: dict[LiveFile, int] = {}
     for file in snapshot.live_files():
         try:
-            found = list(_heal_file(snapshot, file))
+            found = _heal_file(snapshot, file, sizes)
         except CorruptionError as e:
             dropped.append(file)
             ends = file.smallest_key, file.largest_key + b"\0"
@@ -116,33 +165,89 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
             )
     if dropped:
         snapshot.drop_files(dropped)
+    if sizes:
+        snapshot.resize_files(sizes)
     for blob in snapshot.blob_files:
-        _make_readable(snapshot, f"{FOLDER}/{blob.name}")
+        lost += _heal_blob(snapshot, blob)
     return tuple(lost)
 
 
-def _heal_file(snapshot: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
-    """Replace an SST file that has corrupt blocks with a repaired copy; yield the lost ranges.
+def _heal_file(
+    snapshot: StoreSnapshot, file: LiveFile, sizes: dict[LiveFile, int]
+) -> list[LostKeys]:
+    """Replace a damaged SST file with a repaired copy, and return the lost ranges.
 
-    Raise CorruptionError if the entire file is lost.
+    A new size is added to `sizes`. Raise CorruptionError if the entire file is lost.
     """
-    # Imported late: it loads NumPy, which inspecting a store does not need.
-    from bkctl.sst.check.salvage import Patch, find_damage
-
     if file.name in snapshot.lost:
         raise CorruptionError(snapshot.lost[file.name])
     display_path = str(snapshot.source / file.name)
     path = snapshot.db_dir / file.name
     with snapshot.open_copy(path) as reader:
+        why = ""
+        if reader.size != file.size:
+            why = describe_size(display_path, reader.size, file.size)
         try:
-            damage = find_damage(reader, display_path, file.smallest_key)
-        except StorageError as e:
-            raise CorruptionError(str(e).replace(str(path), display_path)) from None
-        if damage:
-            require_temp_space(snapshot.db_dir, file.size, f"{display_path}: a repaired copy")
-            snapshot.replace_file(file.name, Patch(reader, display_path).pieces(damage))
+            if reader.size >= file.size:
+                return _patch(snapshot, file, Tolerant(reader, file.size) if why else reader, why)
+        except (CorruptionError, StorageError) as e:
+            why = why or str(e).replace(str(path), display_path)
+        if reader.size != file.size and is_magic(_readable(reader, max(0, reader.size - 8), 8)):
+            raise CorruptionError(f"{why}; it ends like another SST file")
+        lost = _keep_remains(snapshot, file, Tolerant(reader, file.size), why)
+    sizes[file] = path.stat().st_size
+    return lost
+
+
+def _patch(
+    snapshot: StoreSnapshot, file: LiveFile, reader: SstSource, padded: str
+) -> list[LostKeys]:
+    """Replace the corrupt blocks of a file with a valid index, and return the lost ranges.
+
+    `padded` is the message for a file that has extra bytes after those of `reader`.
+    """
+    # Imported late: it loads NumPy, which inspecting a store does not need.
+    from bkctl.sst.check.salvage import Patch, find_damage
+
+    display_path = str(snapshot.source / file.name)
+    damage = find_damage(reader, display_path, file.smallest_key)
+    if damage or padded:
+        require_temp_space(snapshot.db_dir, file.size, f"{display_path}: a repaired copy")
+        snapshot.replace_file(file.name, Patch(reader, display_path).pieces(damage))
+    if padded:
+        snapshot.damage.repairs.append(f"{padded}; the extra bytes are ignored")
     if damage.filters:
         snapshot.damage.repairs.append(f"{display_path}: a filter block is corrupt, and is ignored")
-    for block in damage.blocks:
-        why = block.what.replace(str(path), display_path)
-        yield LostKeys(file.family, block.lower, block.upper + b"\0", why)
+    path = str(snapshot.db_dir / file.name)
+    return [
+        LostKeys(file.family, each.lower, each.upper + b"\0", each.what.replace(path, display_path))
+        for each in damage.blocks
+    ]
+
+
+def _keep_remains(
+    snapshot: StoreSnapshot, file: LiveFile, reader: Tolerant, why: str
+) -> list[LostKeys]:
+    """Replace a file that has no usable index with its valid blocks, and return the lost ranges."""
+    from bkctl.store.rescue.remains import Listed, Remains
+
+    keys, display_path = (file.smallest_key, file.largest_key), snapshot.source / file.name
+    listed = Listed(file.size, *keys, file.smallest_sequence, file.largest_sequence)
+    try:
+        remains = Remains(reader, listed)
+        require_temp_space(snapshot.db_dir, file.size, f"{display_path}: a repaired copy")
+        snapshot.replace_file(file.name, remains.pieces())
+    except CorruptionError as e:
+        raise CorruptionError(f"{why}; {e}") from None
+    after_last, end = remains.last_key + b"\0", file.largest_key + b"\0"
+    # TiKV deletes Region records one by one. A transaction's value that reappears does no harm,
+    # because no record refers to it.
+    if not remains.has_all_deletions and file.family != _REGIONS:
+        doubt = f"{why}; {_UNDELETED}"
+        is_raw_only = file.family == BLOB_FAMILY
+        bounds = file.smallest_key, end if remains.has_all_records else after_last
+        snapshot.damage.uncertain.append(UncertainKeys(doubt, *bounds, is_raw_only=is_raw_only))
+    if not remains.has_all_records:
+        return [LostKeys(file.family, after_last, end, why)]
+    snapshot.damage.repairs.append(f"{why}; {_REPAIRED}")
+    return []

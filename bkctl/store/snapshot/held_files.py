@@ -19,8 +19,8 @@ class HeldFiles:
     def __init__(self, folder: Path, *, salvages: bool) -> None:
         """Create an empty set of open files for the directory `folder`.
 
-        If `salvages` is true, a file that is missing or has the wrong size causes no error, and is
-        recorded in the attribute `lost` instead.
+        If `salvages` is true, a file may have any size. A missing file then causes no error, and
+        is recorded in the attribute `lost` instead.
         """
         self._folder, self._salvages = folder, salvages
         self._descriptors: dict[str, int] = {}
@@ -43,7 +43,8 @@ class HeldFiles:
         for name, (size, named) in wanted.items():
             if name not in self._descriptors:
                 try:
-                    self._descriptors[name] = open_sized(self._folder / name, size, named)
+                    required = None if self._salvages else size
+                    self._descriptors[name] = open_sized(self._folder / name, required, named)
                     held_descriptors.add(self._descriptors[name])
                 except CorruptionError as e:
                     if not self._salvages:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -45,7 +45,7 @@ from bkctl.store.datadir.read_policy import (
 )
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.format.manifest import LiveFile, outline, read_manifest
-from bkctl.store.format.manifest_writer import without_files, without_history
+from bkctl.store.format.manifest_writer import with_sizes, without_files, without_history
 from bkctl.store.format.version_state import FAMILY, Lineage
 from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.snapshot.capture import Capture
@@ -308,6 +308,12 @@ class StoreSnapshot:
             self.replace_file(path.name, list(without_files(blocks, path, files)))
         self._read_state()
 
+    def resize_files(self, sizes: Mapping[LiveFile, int]) -> None:
+        """Record the new sizes of replaced SST files in the MANIFEST, and reload `state`."""
+        with self._own_manifest() as (path, blocks):
+            self.replace_file(path.name, list(with_sizes(blocks, path, sizes)))
+        self._read_state()
+
     def _pin(
         self,
         rescue: ManifestRescue | None,
@@ -406,7 +412,8 @@ class StoreSnapshot:
 
     def open_copy(self, path: Path) -> FileReader:
         """Open a file of the snapshot to read its decrypted contents."""
-        return open_plain(path, self._keys.get(path.name))
+        name = f"{FOLDER}/{path.name}" if path.suffix == ".blob" else path.name
+        return open_plain(path, self._keys.get(name))
 
     def _write_manifest(self, folder: Path, manifest: str, content: Iterable[bytes]) -> None:
         with (folder / manifest).open("xb") as out:

@@ -17,7 +17,7 @@ Titan's src/blob_format.h, blob_file_builder.cc and blob_file_reader.cc.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from bkctl.codec.crc32c import crc32c, masked_crc32c
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
@@ -32,6 +32,7 @@ from bkctl.sst.format.footer import (
     MAX_META_BLOCK_SIZE,
     BlockHandle,
     decode_handle,
+    encode_handle,
 )
 from bkctl.sst.read.reader import DICTIONARY
 
@@ -44,6 +45,7 @@ _RECORD_HEAD = struct.Struct("<II")
 _HEADER_SIZES = {1: 8, 2: 12, 3: 20}
 _MAX_HEADER_SIZE = 20
 _HANDLE_SIZE = 20
+_MAX_METAINDEX = 128
 _COMPRESSION_FORMAT = 2
 # The size limit for a record, compressed or not, is the same as for an SST block.
 MAX_RECORD_SIZE = MAX_BLOCK_SIZE
@@ -254,6 +256,36 @@ class BlobFile:
                 f"size of {self._reader.size} bytes"
             )
         return data
+
+
+def with_new_ends(reader: SstSource, size: int) -> Iterator[bytes]:
+    """Yield a blob file of `size` bytes with a new header and footer around those of `reader`.
+
+    Missing bytes become zeros. Every record has its own checksum and key, so a damaged one is still
+    detected, and so is one that needs a compression dictionary that is lost.
+    """
+    end = size - FOOTER_SIZE
+
+    def content(offset: int, length: int) -> bytes:
+        return reader.read_at(offset, length).ljust(length, b"\0")
+
+    def is_block(handle: BlockHandle) -> bool:
+        stored = content(handle.offset, handle.size + BLOCK_TRAILER_SIZE)
+        return masked_crc32c(stored[:-4]) == int.from_bytes(stored[-4:], "little")
+
+    sizes = range(1, min(_MAX_METAINDEX, end - BLOCK_TRAILER_SIZE))
+    places = (BlockHandle(end - BLOCK_TRAILER_SIZE - each, each) for each in sizes)
+    metaindex = next(filter(is_block, places), None)
+    # Version 1 has the shortest header, so it overwrites no record of any version.
+    header = struct.pack("<II", MAGIC, 1)
+    if metaindex is not None:
+        header = struct.pack("<III", MAGIC, 2, HAS_DICTIONARY)
+    yield header
+    for offset in range(len(header), end, _MAX_STRETCH):
+        yield content(offset, min(_MAX_STRETCH, end - offset))
+    footer = encode_handle(metaindex or BlockHandle(0, 0)).ljust(_HANDLE_SIZE, b"\0")
+    footer += FOOTER_MAGIC.to_bytes(8, "little")
+    yield footer + crc32c(footer).to_bytes(4, "little")
 
 
 def is_blob_file(head: bytes) -> bool:

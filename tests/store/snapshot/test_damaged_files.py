@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.damaged_files import heal
+from bkctl.store.titan.blob_file import FOOTER_MAGIC, MAGIC
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
+
+
+def blob_file(records: bytes) -> bytes:
+    footer = bytes(20) + FOOTER_MAGIC.to_bytes(8, "little")
+    return struct.pack("<II", MAGIC, 1) + records + footer + struct.pack("<I", crc32c(footer))
 
 
 class OneBlob:
@@ -28,15 +36,12 @@ class OneBlob:
         return ()
 
     def open_copy(self, path: Path) -> FileReader:
-        raise AssertionError(path)
-
-    def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        raise AssertionError(name)
+        return FileReader(path)
 
     def drop_files(self, files: Iterable[LiveFile]) -> None:
         raise AssertionError(files)
 
-    def put_file(self, name: str, pieces: Iterable[bytes]) -> None:
+    def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
         whole = b"".join(pieces)
         (self.db_dir / name).write_bytes(whole)
 
@@ -44,7 +49,7 @@ class OneBlob:
 def test_unreadable_pages_of_a_blob_file_become_zeros(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    content = bytes(range(1, 251)) * 10_000
+    content = blob_file(bytes(range(1, 251)) * 10_000)
     view = OneBlob(tmp_path, content)
     bad = 1_300_000
     read_at = FileReader.read_at
@@ -63,7 +68,8 @@ def test_unreadable_pages_of_a_blob_file_become_zeros(
 
 
 def test_a_readable_blob_file_is_unchanged(tmp_path: Path) -> None:
-    view = OneBlob(tmp_path, b"value" * 1000)
+    content = blob_file(b"value" * 1000)
+    view = OneBlob(tmp_path, content)
     before = view.path.stat().st_ino
     heal(view)
-    assert (view.path.stat().st_ino, view.path.read_bytes()) == (before, b"value" * 1000)
+    assert (view.path.stat().st_ino, view.path.read_bytes()) == (before, content)
