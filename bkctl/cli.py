@@ -21,12 +21,18 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
-from bkctl.commands.framework.config_file import value_origin, warn_about_misspelled_variables
+from bkctl.commands.framework.config_file import (
+    ignoring_settings,
+    value_origin,
+    warn_about_misspelled_variables,
+)
 from bkctl.commands.framework.declare import explain_point
 from bkctl.commands.framework.help import argument_metavar, write_help
 from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
+from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
+from bkctl.commands.runtime.doctor_advice import PARAMS
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import with_remedy
 from bkctl.errors import BkctlError
@@ -210,7 +216,7 @@ class BkctlGroup(TyperGroup):
         redaction.use(False)
 
         def describe(error: BkctlError) -> str:
-            return with_remedy(error, ctx.invoked_subcommand, ctx.meta.get("bkctl.params", {}))
+            return with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
 
         with private_files(), error_boundary(describe):
             return super().invoke(ctx)
@@ -245,7 +251,7 @@ class BkctlCommand(TyperCommand):
         The commands in `WATCHED` also write the metrics file and run the user's --on-success or
         --on-failure hook when they end.
         """
-        ctx.meta["bkctl.params"] = ctx.params
+        ctx.meta[PARAMS] = ctx.params | dict.fromkeys(overridden_options(ctx) & ctx.params.keys())
         warn_about_misspelled_variables(self)
         try:
             if self.name not in WATCHED:
@@ -278,7 +284,8 @@ class BkctlCommand(TyperCommand):
         args = _with_implied_values(args, bare_options)
         ctx.meta["bkctl.args"] = tuple(args)
         try:
-            return super().parse_args(ctx, args)
+            with ignoring_settings(ctx, self, values_of("--ignore-setting", args)):
+                return super().parse_args(ctx, args)
         except typer.BadParameter as e:
             name = e.param.name if e.param is not None else None
             if name and e.message and (origin := value_origin(ctx, name)):

@@ -56,6 +56,10 @@ class SourceError(UsageError):
     """The directory to read is not a TiKV store, or standard RocksDB cannot read it."""
 
 
+class DamagedStoreError(SourceError):
+    """A store cannot be opened, because one of the files that describe it is missing or invalid."""
+
+
 class AccessError(UsageError):
     """The user may not read a file of a store.
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from bkctl.cluster.raft_apply.replayer import RaftReplayer, data_dir_of
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
-from bkctl.errors import SourceError
+from bkctl.errors import DamagedStoreError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import Source, SourceOptions
 
@@ -82,7 +82,7 @@ class RaftSource(Source):
         A store must have had a Raft log if its KV RocksDB records any applied Raft entry.
         """
         if RAFT in self.families and was_applied(self.raft_records(APPLY_START, APPLY_END)):
-            raise SourceError(
+            raise DamagedStoreError(
                 f"{self.path}: the store's Raft log (raft-engine/ or raft/ in "
                 f"{data_dir_of(self.path)}) is missing, so acknowledged writes may be missing "
                 "too; specify its location with --raft-dir, or read only the KV store with "

@@ -21,7 +21,7 @@ from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import ATTEMPTS, Candidate, Election
-from bkctl.errors import SourceError, UsageError
+from bkctl.errors import DamagedStoreError, SourceError, UsageError
 from bkctl.process.threads import Threads
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -252,7 +252,7 @@ def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptio
 
 def no_raft_log(path: Path) -> SourceError:
     """Return the error for a store that has no Raft log although replica selection needs it."""
-    return SourceError(
+    return DamagedStoreError(
         f"{path}: no Raft log was found, but it is needed to select a replica of each Region; "
         "specify the store's data directory, which contains raft-engine/ or raft/"
     )

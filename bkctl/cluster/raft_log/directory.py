@@ -86,8 +86,7 @@ class LogFiles:
         if not any(file_id.queue is Queue.APPEND for file_id in names):
             raise CorruptionError(
                 f"{self._folders[0]}: the directory has no *.raftlog file, so the store's Raft "
-                "log is missing; specify its directory with --raft-dir, or run bkctl doctor with "
-                "the same --db"
+                "log is missing; specify its directory with --raft-dir"
             )
         allow_descriptors(len(names), self._folders[0], "Raft log files")
         opened: list[LogFile] = []

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bkctl.cluster.raft_log.log_file import Queue, parse_name
 from bkctl.codec import toml_text
-from bkctl.errors import SourceError
+from bkctl.errors import DamagedStoreError, SourceError
 from bkctl.process.host_errors import read_failure
 
 _SETTINGS = "last_tikv.toml"
@@ -95,7 +95,7 @@ class _Settings:
         except ValueError as e:
             if salvages:
                 return  # opening the store reports this as a repair
-            raise SourceError(
+            raise DamagedStoreError(
                 f"{path}: TiKV's saved configuration is not valid TOML: "
                 f"{' '.join(str(e).split())}; move the file away, and specify the Raft log with "
                 "--raft-dir"

@@ -12,6 +12,7 @@ error, because a silently ignored typo would leave an option unset.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -38,7 +39,8 @@ _PREFIX = "BKCTL_"
 _MAX_NUMBER = 1 << 64
 # Matches quoted strings (even without a closing quote) and comments.
 _QUOTED = re.compile(r'"(?:[^"\\\n]|\\.)*"?|\'[^\'\n]*\'?|#.*')
-_NOT_IN_FILES = {"config", "help", "help-all"}
+_NOT_IN_FILES = {"config", "help", "help-all", "ignore-setting"}
+_IGNORED = "bkctl.ignored_settings"
 _HOOKS = {"on_success", "on_failure"}
 # This environment variable is set for hooks, and so for any bkctl that a hook starts.
 _HOOK_VARIABLE = "BKCTL_EXIT_CODE"
@@ -55,9 +57,48 @@ def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
         return config
     path = config or _top_level_config(ctx) or _default_file()
     if path is not None:
-        ctx.default_map = _defaults(ctx, path, _read(path))
+        found, ignored = _defaults(ctx, path, _read(path)), ctx.meta.get(_IGNORED, ())
+        ctx.default_map = {name: value for name, value in found.items() if name not in ignored}
         ctx.meta["bkctl.config"] = path
     return path
+
+
+@contextlib.contextmanager
+def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[None]:
+    """Hide some options' settings in the file and the environment while `command` is parsed.
+
+    Each of `names` is a comma-separated list of options. Raise UsageError for an unknown one.
+    """
+    known, ignored = _options(command), []
+    for name in (
+        each.strip().lstrip("-").replace("_", "-") for n in names for each in n.split(",")
+    ):
+        if name and name not in known:
+            raise UsageError(f"--ignore-setting: {name} is not an option{_hint(name, known)}")
+        ignored += [known[name]] if name else []
+    ctx.meta[_IGNORED] = {each.name for each in ignored}
+    variables = {each.envvar for each in ignored} & os.environ.keys()
+    hidden = {name: os.environ.pop(name) for name in variables}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
+
+
+def settings_for(ctx: typer.Context, command: str) -> list[str]:
+    """Return the options of another command that the current file or the environment sets."""
+    group: Any = ctx.find_root().command
+    other = typer.Context(group.get_command(ctx.parent, command), ctx.parent, info_name=command)
+    path = ctx.meta.get("bkctl.config")
+    in_file = {} if path is None else _defaults(other, path, _read(path))
+    return [
+        name
+        for name, option in _options(other.command).items()
+        if in_file.get(option.name)
+        or os.environ.get(option.envvar or "")
+        # For an option with three states, false is not the default.
+        or (option.name in in_file and option.secondary_opts)
+    ]
 
 
 def warn_about_misspelled_variables(command: Any) -> None:

@@ -35,6 +35,7 @@ _EVERYDAY = {
 _COMMON = frozenset(
     {
         "--config",
+        "--ignore-setting",
         "--log-format",
         "--log-file",
         "--redact",

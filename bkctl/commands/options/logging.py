@@ -94,6 +94,17 @@ class Log(OptionGroup, frozen=True):
             ),
         ),
     ] = False
+    ignore_setting: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ignore-setting",
+            metavar="NAMES",
+            help=(
+                "Ignore the configuration file and the environment for these options, such as "
+                "incremental,pd."
+            ),
+        ),
+    ] = None
     help_all: Annotated[
         bool,
         typer.Option(

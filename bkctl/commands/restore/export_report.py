@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.doctor_advice import doctor_advice
 from bkctl.errors import (
     CorruptionError,
     KeyIsLockedError,
@@ -19,10 +20,7 @@ if TYPE_CHECKING:
 
 _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
 _MAX_SHOWN = 50
-_SALVAGE_HINT = (
-    "use --skip-damaged with --db to export all data that can still be read; bkctl doctor --db "
-    "PATH shows what is corrupt"
-)
+_SALVAGE_HINT = "use --skip-damaged to export all data that can still be read"
 _EMPTY = "the export is empty: no rows exist at the selected time; check --at and --filter"
 
 
@@ -83,6 +81,6 @@ def _warn(report: ExportReport) -> None:
     if len(reasons) > _MAX_SHOWN:
         log.error("range_failed", f"and {len(reasons) - _MAX_SHOWN:,} more (see --json)")
     if not report.backups and any(kind == CorruptionError.kind for kind, _ in reasons):
-        log.info("notice", _SALVAGE_HINT)
+        log.info("notice", f"{_SALVAGE_HINT}. {doctor_advice()}")
     if report.is_whole and not report.rows and not report.left_out:
         log.warning("empty", _EMPTY)

@@ -9,15 +9,16 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from bkctl.commands.runtime.doctor_advice import doctor_advice
 from bkctl.errors import (
     BkctlError,
     ClusterError,
     CorruptionError,
     DamagedBackupError,
+    DamagedStoreError,
     WorkerDiedError,
 )
 
-CORRUPT_STORE = "Run bkctl doctor --db with the store's directory to see what can be saved"
 CORRUPT_BACKUP = "Use another backup or copy; bkctl verify --all shows which backups are intact"
 CORRUPT_LOG = "Run bkctl verify with the same --log and --storage to see what is intact"
 CORRUPT_DATA = "Use another replica or another backup of this data"
@@ -27,7 +28,7 @@ NO_SALVAGE = "This command has no --skip-damaged; bkctl backup and bkctl export 
 
 _SALVAGE_ADVICE = re.compile(r"(?:add|pass|use) --skip-damaged")
 _READS_STORES = frozenset({"backup", "ranges", "regions"})
-_STORE_OPTIONS = ("db", "against", "topology")
+_STORE_OPTIONS = ("db", "more", "against", "topology")
 _ADVICE = re.compile(
     r"(?:[;.]|, or|, so) (?:add|back up|check|choose|continue|correct|find|free|omit|pass|remove"
     r"|repeat|restore|run|set|specify|stop|supply|take|try|use) |; to \w+ ",
@@ -38,12 +39,22 @@ _ADVICE = re.compile(
 
 def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:
     """Return the message of `error`, which ended `command` with the parsed options `params`."""
-    message, remedy = str(error), _general_remedy(error, command, params)
+    message, remedies = str(error), []
     if _SALVAGE_ADVICE.search(message) and "skip_damaged" not in params:
-        remedy = NO_SALVAGE
-    elif not remedy or _ADVICE.search(message):
-        return message
-    return f"{message.rstrip('.')}. {remedy}"
+        remedies.append(NO_SALVAGE)
+    if _is_about_a_store(error, command, params):
+        remedies.append(doctor_advice(params))
+    elif not remedies and not _ADVICE.search(message):
+        remedies += filter(None, [_general_remedy(error, command, params)])
+    return ". ".join([message.rstrip("."), *remedies]) if remedies else message
+
+
+def _is_about_a_store(error: BkctlError, command: str, params: Mapping[str, object]) -> bool:
+    """Return whether `error` is damage that is in a store, or may be in one."""
+    if command == "doctor" or params.get("log_url") or isinstance(error, DamagedBackupError):
+        return False
+    reads_stores = command in _READS_STORES or any(params.get(name) for name in _STORE_OPTIONS)
+    return reads_stores and isinstance(error, CorruptionError | DamagedStoreError)
 
 
 def _general_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:
@@ -55,12 +66,5 @@ def _general_remedy(error: BkctlError, command: str, params: Mapping[str, object
         return ""
     if params.get("log_url"):
         return CORRUPT_LOG
-    if isinstance(error, DamagedBackupError):
-        return CORRUPT_BACKUP
-    if command in _READS_STORES:
-        return CORRUPT_STORE
-    has_stores = any(params.get(name) for name in _STORE_OPTIONS)
-    has_backups = command == "copy" or bool(params.get("storage"))
-    if command == "doctor" or has_stores == has_backups:
-        return CORRUPT_DATA
-    return CORRUPT_STORE if has_stores else CORRUPT_BACKUP
+    has_backups = command == "copy" or (command != "doctor" and params.get("storage"))
+    return CORRUPT_BACKUP if has_backups or isinstance(error, DamagedBackupError) else CORRUPT_DATA

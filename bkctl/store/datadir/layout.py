@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError, DamagedStoreError, SourceError
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.open_and_link import is_open
@@ -155,7 +155,7 @@ def _locate(
     db_dir = _db_dir(path)
     if not (db_dir / "CURRENT").exists() and (repairs is None or not _is_database(db_dir)):
         if _is_database(db_dir):
-            raise SourceError(
+            raise DamagedStoreError(
                 f"{db_dir}: the store's CURRENT file is missing; use --skip-damaged to read the "
                 "store with its newest valid MANIFEST"
             )

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.codec import toml_text
-from bkctl.errors import SourceError
+from bkctl.errors import DamagedStoreError, SourceError
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import read_failure
 
@@ -79,7 +79,7 @@ def _parse(path: Path) -> TikvConfig:
     except OSError as e:
         raise read_failure(f"{path}: the TiKV configuration", e) from None
     except (ValueError, RecursionError):
-        raise SourceError(
+        raise DamagedStoreError(
             f"{path}: the TiKV configuration is not valid TOML; move the file away, and specify "
             "--api-version for a RawKV store and --master-key for an encrypted store"
         ) from None

@@ -18,17 +18,20 @@ from bkctl.errors import (
 from tests.support.console import bkctl
 
 BAD = CorruptionError("000012.sst: bad block")
+DOCTOR = "To see what can be saved, run: bkctl doctor"
 
 
 @pytest.mark.parametrize(
     ("error", "command", "options", "remedy"),
     [
-        (BAD, "backup", "db storage", remedies.CORRUPT_STORE),
-        (BAD, "export", "db", remedies.CORRUPT_STORE),
+        (BAD, "backup", "db storage", f"{DOCTOR} --db given"),
+        (BAD, "export", "db", f"{DOCTOR} --db given"),
         (BAD, "export", "storage", remedies.CORRUPT_BACKUP),
+        (BAD, "ranges", "topology ssh_user", f"{DOCTOR} --topology given --ssh-user given"),
+        (BAD, "regions", "more wal_dir master_key", f"{DOCTOR} --db given --wal-dir given"),
         (BAD, "copy", "", remedies.CORRUPT_BACKUP),
         (BAD, "restore", "storage log_url", remedies.CORRUPT_LOG),
-        (BAD, "verify", "storage against", remedies.CORRUPT_DATA),
+        (BAD, "verify", "storage against", f"{DOCTOR} --db given"),
         (BAD, "doctor", "db", remedies.CORRUPT_DATA),
         (DamagedBackupError("no file"), "backup", "db storage", remedies.CORRUPT_BACKUP),
         (WorkerDiedError("killed"), "restore", "storage", remedies.LOST_WORKER),
@@ -52,18 +55,18 @@ def test_the_class_and_the_input_select_the_remedy(
     ],
 )
 def test_a_specific_remedy_gets_no_second_one(error: BkctlError) -> None:
-    assert remedies.with_remedy(error, "backup", {"skip_damaged": False}) == str(error)
+    assert remedies.with_remedy(error, "restore", {"skip_damaged": False}) == str(error)
 
 
 def test_a_command_says_that_it_lacks_the_advised_option(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("nonsense\n")
     done = bkctl("regions", "--db", tmp_path)
     assert done.code == 1
-    assert done.stderr.endswith(f"MANIFEST. {remedies.NO_SALVAGE}\n")
+    assert done.stderr.endswith(f"MANIFEST. {remedies.NO_SALVAGE}. {DOCTOR} --db {tmp_path}\n")
 
 
-def test_a_command_that_has_the_advised_option_adds_nothing(tmp_path: Path) -> None:
+def test_a_command_that_has_the_advised_option_adds_only_the_doctor(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("nonsense\n")
     done = bkctl("backup", "--db", tmp_path, "--storage", "noop://")
     assert done.code == 1
-    assert done.stderr.endswith("use --skip-damaged to read the newest valid MANIFEST\n")
+    assert done.stderr.endswith(f"read the newest valid MANIFEST. {DOCTOR} --db {tmp_path}\n")
