@@ -1,24 +1,55 @@
-"""Name the TiDB tables that have keys in a set of key ranges."""
+"""Find what a set of damaged key ranges means for the user: tables, schemas and share of data."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
+from bkctl.doctor.data_share import share_of
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
-from bkctl.tidb.schema.table_names import TableNames
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_prefix
+from bkctl.tidb.tablecodec import MAX_TABLE_ID, SCHEMAS, SCHEMAS_END, table_of, table_prefix
+
+if TYPE_CHECKING:
+    from bkctl.doctor.diagnosis import Diagnosis
+
+_DEFINITIONS = KeyRange(SCHEMAS, SCHEMAS_END)
 
 
-def affected_tables(ranges: Iterable[UncoveredKeys], names: TableNames | None) -> list[str]:
-    """Return the sorted names of the tables and partitions whose key ranges overlap `ranges`."""
-    keys = KeySet.of(each.keys for each in ranges)
-    return sorted(
+class Affected(Struct, frozen=True):
+    """The data in some key ranges.
+
+    - `tables`: the sorted names of the tables and partitions that overlap them.
+    - `schemas`: whether they overlap TiDB's table definitions.
+    - `share`: their estimated share of the stores' data, or None if it is unknown.
+    """
+
+    tables: list[str]
+    schemas: bool
+    share: float | None
+
+
+def find_affected(ranges: Iterable[UncoveredKeys], diagnosis: Diagnosis) -> Affected:
+    """Return what is in `ranges`, which are among the findings of `diagnosis`."""
+    keys, names = KeySet.of(each.keys for each in ranges), diagnosis.trial.names
+    tables = sorted(
         name
         for table_id, name in ({} if names is None else names.tables).items()
         if keys.meets(KeyRange(table_prefix(table_id), table_prefix(table_id + 1)))
     )
+    return Affected(
+        tables,
+        keys.meets(_DEFINITIONS) and _is_of_tidb(diagnosis, keys),
+        share_of(keys, (store.sizes for store in diagnosis.stores)),
+    )
 
 
-def affects_schemas(ranges: Iterable[UncoveredKeys]) -> bool:
-    """Return whether `ranges` overlap the keys in which TiDB stores its table definitions."""
-    return KeySet.of(each.keys for each in ranges).meets(KeyRange(SCHEMAS, SCHEMAS_END))
+def _is_of_tidb(diagnosis: Diagnosis, keys: KeySet) -> bool:
+    """Return whether TiDB has written the stores, which their keys show even without schemas."""
+    ends = (table_of(key) for each in keys.ranges for key in (each.start_key, each.end_key))
+    return (
+        diagnosis.trial.names is not None
+        or any(store.sizes.has_tables for store in diagnosis.stores)
+        or any(0 < (table_id or 0) < MAX_TABLE_ID for table_id in ends)
+    )

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.codec.tso import parse_timestamp
+from bkctl.doctor.data_share import SizeProfile, size_profile
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -47,6 +48,7 @@ class StoreCheck(Struct, frozen=True):
     - `has_peers`: whether any of them has voters on other stores.
     - `has_regions`: whether the store has Region metadata.
     - `has_transactions`, `has_raw_pairs`: the kinds of data in the store.
+    - `sizes`: how its data is spread over the keys.
     """
 
     options: SourceOptions
@@ -65,6 +67,7 @@ class StoreCheck(Struct, frozen=True):
     has_regions: bool = False
     has_transactions: bool = False
     has_raw_pairs: bool = False
+    sizes: SizeProfile = SizeProfile()
 
     @property
     def state(self) -> str:
@@ -105,7 +108,8 @@ def _inspect(
     has_transactions = any(_data_bounds(source, "write"))
     has_raw_pairs = _has_raw_pairs(source, has_transactions)
     scope = Scope(parse_timestamp("now"), is_raw=has_raw_pairs and not has_transactions)
-    found = assign(stores, scope.of_version(source.ident.api_version), is_cancelled).stores[0]
+    scope = scope.of_version(source.ident.api_version)
+    found = assign(stores, scope, is_cancelled).stores[0]
     damage = (*found.faults, *(each.reason for each in (*found.lost, *found.uncertain)))
     replicas = [each for each in source.replica_statuses if each.has_data]
     return replace(
@@ -121,6 +125,7 @@ def _inspect(
         has_regions=source.has_region_records(),
         has_transactions=has_transactions,
         has_raw_pairs=has_raw_pairs,
+        sizes=size_profile(source, has_plain_keys=scope.has_plain_keys),
     )
 
 

@@ -164,6 +164,8 @@ class Source:
     place = ""
     """The location of a remote store; empty for a store on this machine."""
     lost: tuple[LostKeys, ...] = ()
+    shrunk_files: tuple[tuple[LiveFile, LiveFile | None], ...] = ()
+    """The SST files that salvaging has shortened or removed, each with what is left of it."""
 
     def __init__(
         self,
@@ -205,9 +207,16 @@ class Source:
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
             if options.salvages:
+                listed = snapshot.live_files()
                 self.lost = (
                     *heal(snapshot, rebuilds=options.rebuilds),
                     *lost_values(snapshot.lost_blobs),
+                )
+                left = {file.number: file for file in snapshot.live_files()}
+                self.shrunk_files = tuple(
+                    (file, left.get(file.number))
+                    for file in listed
+                    if file.number not in left or left[file.number].size < file.size
                 )
                 self._note_lost_ident()
             self._replayer.pinned(snapshot)

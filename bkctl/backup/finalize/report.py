@@ -32,7 +32,7 @@ from bkctl.source.model.context import ReadPlan
 from bkctl.source.model.key_coverage import without
 from bkctl.source.model.range_progress import find_containing_range, span_of
 from bkctl.source.plan.absent_stores import absent_store_notes, describe_stopped_stores
-from bkctl.source.plan.recovery_point import with_recovery_points
+from bkctl.source.plan.recovery_point import has_last_writes, with_recovery_points
 from bkctl.source.scan.outcome import failures_to_errors, outcome_of, refusal_outcome
 from bkctl.store.open_store import Source
 
@@ -57,6 +57,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
     covered = taken_in_full(covered, result.in_full)
     covered = with_recovery_points(covered, job, read, result.newest_ts)
+    complete_through = job.base.through.after(covered).least(scope.asked)
     report = Report(
         name=job.name,
         status="partial" if is_partial else status_of(result),
@@ -76,7 +77,8 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         note=job.base.note,
         covered=covered,
         contents=_contents(job, read, result),
-        complete_through=job.base.through.after(covered).least(scope.asked),
+        complete_through=complete_through,
+        stopped=bool(complete_through) and has_last_writes(job, read, result.newest_ts),
         lost=outcome.lost,
         uncertain=outcome.uncertain,
         repairs=outcome.repairs,

@@ -27,6 +27,7 @@ from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.scan.outcome import finalized_exit_code
 from bkctl.ui.progress.listeners import make_listener
+from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.reports.summary import print_figures, print_outcome
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
@@ -56,12 +57,12 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
     with _running("backup", request, reporting) as (listener, stop):
         report = take_backup(request, listener, stop.is_asked, executor, notify)
         reporting.watch.report = report
+    if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
+        load_report_table_names(report, request.storage, request.cipher)
     if reporting.as_json:
-        print_json(report.to_json_dict())
+        print_json(report_document(report))
     else:
         _print_summary(report)
-    if (report.errors or report.uncovered) and not request.scope.is_raw:
-        load_report_table_names(report, request.storage, request.cipher)
     log_ending(report, salvages=request.source.salvages)
     log_resumable(report)
     _end_if_unfinished(report, stop)
@@ -219,6 +220,8 @@ def _print_summary(report: Report) -> None:
             f"  damage  {format_count(len(report.lost), 'key range')} lost, "
             f"{len(report.uncertain):,} uncertain, listed in report.json"
         )
+        for line in damage_lines(report.lost, report.uncertain):
+            page.line(f"          {line}")
     if report.decided_locks:
         count = format_count(sum(lock.count for lock in report.decided_locks), "lock")
         page.line(f"  locks   {count} resolved by transaction status, listed in report.json")
@@ -232,7 +235,7 @@ def _print_part_summary(
 ) -> None:
 
     page, counts = Page.of_stdout(), report.ranges
-    state = "finished" if report.status == "ok" else report.status
+    state = "finished" if report.status == "ok" else report.shown_status
     page.line(
         f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, {sealing}"
     )

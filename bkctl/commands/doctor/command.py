@@ -115,10 +115,10 @@ def doctor(
                 "remove those that conflict with it, such as incremental"
             )
             diagnosis = replace(diagnosis, notes=(*diagnosis.notes, note))
+    naming.use(diagnosis.trial.names)
     if output.json:
         print_json(diagnosis_document(diagnosis, commands))
     else:
-        naming.use(diagnosis.trial.names)
         print_diagnosis(Page.of_stdout(), diagnosis, commands)
     if diagnosis.is_only_denied:
         raise typer.Exit(AccessError.exit_code)

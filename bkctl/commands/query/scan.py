@@ -197,7 +197,7 @@ class _LimitedScan:
         from bkctl.tidb.schema.table_names import TableNames
 
         is_raw = self._reader.newest[1].is_raw_kv
-        return TablesByKey({} if is_raw else TableNames.of(self._reader.tables()).tables)
+        return TablesByKey.named(None if is_raw else TableNames.of(self._reader.tables()))
 
     def load_names(self, *keys: bytes) -> None:
         """Look up the tables of keys that a message will show, if the user wrote table names."""
@@ -268,9 +268,11 @@ def _print_json(found: _LimitedScan) -> None:
                     each.keys.end_key.hex().upper(),
                     found.tables.of(each.keys),
                     each.reason,
+                    [rows.to_json_dict() for rows in found.tables.rows(each.keys)],
                 )
                 for each in (*found.lost, *found.uncertain())
             ]
-            yield "lost", OutputRows(("start_key", "end_key", "tables", "reason"), lost)
+            columns = ("start_key", "end_key", "tables", "reason", "row_ranges")
+            yield "lost", OutputRows(columns, lost)
 
     print_json_lists(lists())

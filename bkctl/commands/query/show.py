@@ -12,6 +12,7 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -54,13 +55,16 @@ def show(
     from bkctl.ui.reports import backups as pages
 
     page_options.check_page(html)
-    with backups.open(encryption.optional_cipher()) as storage:
+    cipher = encryption.optional_cipher()
+    with backups.open(cipher) as storage:
         details = inspect_backup(storage, name, backups.store_id)
         url = storage.url
     warn_of_skipped((), details.warnings)
+    naming.use(details.tables)
+    if details.summary.facts.is_partial:
+        load_table_names(backups.spec(cipher), details.summary.name, cipher)
     if output.json:
         print_json(pages.details_document(details))
-    naming.use(details.tables)
     if html is not None:
         from bkctl.ui.pages.backup import backup_page
 

@@ -221,6 +221,7 @@ def verify(
     is_asked = bool(names or every or store)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
     found: list[Verification] = []
+    documents: list[dict[str, object]] = []
     if has_backups:
         spec = backups.spec(cipher)
         with (
@@ -243,20 +244,22 @@ def verify(
                     if len(several) == 1:
                         raise
                     found.append(failed_verification(name, level, e))
-                if found[-1].damaged_keys:
+                has_rows = found[-1].damaged_keys or found[-1].lost or found[-1].uncertain
+                if has_rows:
                     load_table_names(spec, name, cipher)
                     found[-1] = _with_tables(found[-1])
+                documents.append(_document(found[-1]))
                 if not output.json:
                     has_keys = found[-1].status != "ok" or found[-1].holes or found[-1].uncovered
-                    if has_keys and not found[-1].damaged_keys:
+                    if has_keys and not has_rows:
                         load_table_names(spec, name, cipher)
                     _print(Page.of_stdout(), found[-1])
     if has_log:
         with open_verifier(log_backup.spec()) as verifier:
             found.append(verifier.verify_log())
+        documents.append(_document(found[-1]))
         if not output.json:
             _print(Page.of_stdout(), found[-1])
-    documents = [verification.to_json_dict() for verification in found]
     is_list = every or len(names or ()) > 1 or (has_backups and has_log)
     document = documents if is_list else documents[0]
     _record_outcome(found, document)
@@ -285,6 +288,18 @@ def _with_tables(found: Verification) -> Verification:
     tables = tables_by_key()
     names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}
     return structs.replace(found, damaged_tables=tuple(sorted(names)))
+
+
+def _document(found: Verification) -> dict[str, object]:
+    """Return the JSON object of a verification, with the rows of the loaded tables."""
+    from bkctl.ui.reports.lost_rows import range_documents
+
+    ranges = {
+        "damaged_ranges": list(map(tables_by_key().document, found.damaged_keys.ranges)),
+        "lost": range_documents(found.lost),
+        "uncertain": range_documents(found.uncertain),
+    }
+    return found.to_json_dict() | {name: each for name, each in ranges.items() if each}
 
 
 def _remote_cluster(
@@ -419,12 +434,16 @@ def _exit_code(found: list[Verification]) -> int:
 
 
 def _print(page: Page, found: Verification) -> None:
+    from bkctl.ui.reports.lost_rows import damage_lines, row_lines
+
     verdict = {
         "ok": "valid" if found.part_read is None else "valid in the subset that was read",
         "damaged": format_count(len(found.damages), "problem") + " found",
         "differs": "valid, but differs from the store",
         "failed": "not verified",
     }[found.status]
+    if found.lost or found.uncertain:
+        verdict += "; the backup is partial"
     read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""
     if (part := found.part_read) is not None:
         read = f", {format_count(part.files)} of them read (--subset {part.part}){read}"
@@ -438,6 +457,10 @@ def _print(page: Page, found: Verification) -> None:
     for table in found.damaged_tables[:_MAX_SHOWN]:
         page.line(f"  affected table: {table}")
     _print_rest(page, len(found.damaged_tables) - _MAX_SHOWN)
+    for line in row_lines(found.damaged_keys.ranges, tables_by_key()):
+        page.line(f"  in a damaged file's key range: {line}")
+    for line in damage_lines(found.lost, found.uncertain):
+        page.line(f"  {line}")
     for error in found.errors[:_MAX_SHOWN]:
         page.line(f"  error: {with_names(str(error))}")
     _print_rest(page, len(found.errors) - _MAX_SHOWN)

@@ -6,7 +6,6 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
-from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 
 if TYPE_CHECKING:
@@ -17,9 +16,9 @@ if TYPE_CHECKING:
 
 def tables_by_key() -> TablesByKey:
     """Return a lookup by key range of the loaded table names; it is empty with `--redact`."""
-    from bkctl.repository.read.lost_keys import TablesByKey
+    from bkctl.ui.reports.lost_rows import known_tables
 
-    return TablesByKey({} if redaction.is_on() else naming.all_table_names())
+    return known_tables()
 
 
 def load_table_names(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:

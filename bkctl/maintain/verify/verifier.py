@@ -38,7 +38,7 @@ from bkctl.process.events import Listener
 from bkctl.process.pool import WorkerPool
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.chain_coverage import ChainSoFar
@@ -90,6 +90,7 @@ class Verification(Struct, frozen=True):
     - `notices`: informational messages.
     - `damaged_keys`: the key ranges of the corrupt or missing SST files.
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
+    - `lost`, `uncertain`: the key ranges that make the backup partial.
     - `log_range`: the times that a br log backup covers.
     """
 
@@ -108,6 +109,8 @@ class Verification(Struct, frozen=True):
     damaged_keys: KeySet = NO_KEYS
     damaged_tables: tuple[str, ...] = ()
     log_range: LogRange | None = None
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
 
     @property
     def status(self) -> str:
@@ -312,6 +315,8 @@ class Verifier:
             part_read=part_read,
             notices=_extra_files_notice(description.extra_files),
             damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
+            lost=() if description.report is None else description.report.lost,
+            uncertain=() if description.report is None else description.report.uncertain,
         )
 
     def verify_log(self, name: str | None = None) -> Verification:

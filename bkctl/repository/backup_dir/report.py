@@ -6,7 +6,7 @@
      "errors": [{"region_id", "start_key", "end_key", "kind", "message"}...],
      "skipped": [{"region_id", "reason"}...], "gaps": [{"start_key", "end_key"}...],
      "covered": [{"start_key", "end_key", "start_ts", "through", "compared": true}...],
-     "complete_through",
+     "complete_through", "stopped": true,
      "uncovered": [{"start_key", "end_key", "region_id", "reason"}...],
      "lost": [the same...], "uncertain": [the same...], "repairs": [texts...],
      "replicas": [see `report_replica`...], "minority": [region ids...], "notes": [texts...],
@@ -29,6 +29,8 @@ optional:
     covered            the key ranges in the backup, if recorded; `start_ts` 0 means full data
     through            a range's recovery point, 0 if unknown (see `recovery_point`)
     complete_through   the recovery point of the entire restore; 0 if any data is missing
+    stopped            the stores were stopped, and no write that they had acknowledged is missing.
+                       The recovery point can still be earlier, because they may have been copies
     uncovered          requested key ranges that are not in the backup
     lost               key ranges lost to store corruption; the backup is then `partial`, and
                        is finalized only if that was requested
@@ -207,6 +209,7 @@ class Report(Struct, frozen=True):
     held_back_bytes: Count = 0
     uncertain: tuple[UncoveredKeys, ...] = ()
     repairs: tuple[str, ...] = ()
+    stopped: bool = False
 
     @property
     def is_damaged(self) -> bool:
@@ -227,6 +230,11 @@ class Report(Struct, frozen=True):
     def is_published(self) -> bool:
         """Whether the run wrote a backupmeta, and so produced a complete or partial backup."""
         return self.status == "ok" or bool(self.backupmeta_sha256)
+
+    @property
+    def shown_status(self) -> str:
+        """The status for people, to whom only a finalized backup is `partial`."""
+        return "incomplete" if self.status == "partial" and not self.is_published else self.status
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the report as a dict with the structure of report.json."""
@@ -300,6 +308,8 @@ class Report(Struct, frozen=True):
         }
         if self.complete_through is not None:
             document["complete_through"] = self.complete_through
+        if self.stopped:
+            document["stopped"] = True
         if self.lost:
             document["lost"] = list(map(written, self.lost))
         if self.uncertain:

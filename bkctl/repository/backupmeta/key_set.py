@@ -121,15 +121,12 @@ class KeySet(Struct, frozen=True):
 
     def __str__(self) -> str:
         """Format the first few ranges for a one-line message."""
-        formatted = [
-            f"[{_format_key(r.start_key)}, {_format_key(r.end_key)})"
-            for r in self.ranges[:_MAX_FORMATTED_RANGES]
-        ]
+        formatted = list(map(_format_range, self.ranges[:_MAX_FORMATTED_RANGES]))
         more = len(self.ranges) - len(formatted)
         return ", ".join(formatted) + (f" and {more} more" if more else "")
 
 
-_MAX_FORMATTED_RANGES = 3
+_MAX_FORMATTED_RANGES, _MIN_FORMATTED_BYTES = 3, 19
 ALL_KEYS = KeySet((KeyRange(b"", b""),))
 NO_KEYS = KeySet(())
 
@@ -142,9 +139,16 @@ def _range_start(keys: KeyRange) -> bytes:
     return keys.start_key
 
 
-def _format_key(raw_key: bytes) -> str:
-    text = raw_key.hex().upper()
-    return text if len(text) <= 40 else f"{text[:38]}…"
+def _format_range(keys: KeyRange) -> str:
+    """Format a range in hexadecimal. Long keys are cut, but only after they differ."""
+    ends = keys.start_key, keys.end_key
+    shared = next((n for n, (a, b) in enumerate(zip(*ends, strict=False)) if a != b), min(map(len, ends)))
+    size = max(_MIN_FORMATTED_BYTES, shared + 8)
+    start, end = (
+        each.hex().upper() if len(each) <= size + 1 else f"{each[:size].hex().upper()}…"
+        for each in ends
+    )
+    return f"[{start}, {end})"
 
 
 def _intervals(ranges: Iterable[KeyRange]) -> Iterator[_Interval]:

@@ -216,6 +216,11 @@ class BackupSummary(Struct, frozen=True):
         return self.state is BackupState.COMPLETE
 
     @property
+    def shown_state(self) -> str:
+        """The state for people, to whom a partial backup is not `complete`."""
+        return "partial" if self.is_complete and self.facts.is_partial else self.state.value
+
+    @property
     def is_whole(self) -> bool:
         """Whether the backup is complete and no keys are missing due to store corruption."""
         return self.is_complete and not self.facts.is_partial

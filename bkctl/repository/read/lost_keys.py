@@ -5,12 +5,19 @@ from __future__ import annotations
 import contextlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.errors import DamagedBackupError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.tidb.tablecodec import table_prefix
+
+if TYPE_CHECKING:
+    from bkctl.tidb.ranges.row_ranges import RowFinder, RowRange
+    from bkctl.tidb.schema.meta_reader import TableInfo
+    from bkctl.tidb.schema.table_names import TableNames
 
 SKIP_DAMAGED_ADVICE = "add --skip-damaged to save the data that can still be read"
 """The remedy for a backup with a corrupt or missing SST file."""
@@ -42,14 +49,42 @@ def losses_within(ranges: Iterable[UncoveredKeys], keys: KeySet) -> list[Loss]:
 
 
 class TablesByKey:
-    """Finds the TiDB tables that have keys in a key range."""
+    """Finds the TiDB tables that have keys in a key range, and the rows that those keys are."""
 
-    def __init__(self, names: Mapping[int, str]) -> None:
-        """Index `names`, the name of each table or partition by its ID."""
+    def __init__(self, names: Mapping[int, str], definitions: Iterable[TableInfo] = ()) -> None:
+        """Index `names`, the name of each table or partition by its ID.
+
+        Rows are found only in the tables that are among `definitions`.
+        """
+        self._definitions = definitions
         ids = sorted(each for each in names if each > 0)
         self._names = [names[each] for each in ids]
         self._starts = [table_prefix(each) for each in ids]
         self._ends = [table_prefix(each + 1) for each in ids]
+
+    @classmethod
+    def named(cls, names: TableNames | None) -> TablesByKey:
+        """Return the lookup of the tables in `names`."""
+        return cls({}) if names is None else cls(names.tables, names.definitions)
+
+    @cached_property
+    def _finder(self) -> RowFinder:
+        from bkctl.tidb.ranges.row_ranges import RowFinder  # It loads NumPy.
+
+        return RowFinder(self._definitions)
+
+    def rows(self, keys: KeyRange) -> list[RowRange]:
+        """Return the rows and index entries in `keys`, each with its SQL condition."""
+        return self._finder.rows(keys.start_key, keys.end_key) if self._names else []
+
+    def document(self, keys: KeyRange) -> dict[str, object]:
+        """Return a JSON object with the bounds, the tables and the rows of a key range."""
+        return {
+            "start_key": keys.start_key.hex().upper(),
+            "end_key": keys.end_key.hex().upper(),
+            "tables": self.of(keys),
+            "row_ranges": [each.to_json_dict() for each in self.rows(keys)],
+        }
 
     def of(self, keys: KeyRange) -> list[str]:
         """Return the names of the tables and partitions that overlap `keys`."""
@@ -58,11 +93,15 @@ class TablesByKey:
         return list(dict.fromkeys(self._names[first:last]))
 
     def describe(self, loss: Loss, what: str = "keys") -> str:
-        """Return a line with the tables, `what`, the bounds and the reason of a loss."""
+        """Return a line with the tables, `what`, the bounds, the reason and the rows of a loss."""
         start, end = loss.keys.start_key.hex().upper(), loss.keys.end_key.hex().upper()
         names = self.of(loss.keys)
         shown = ", ".join(names[:_MAX_NAMES])
         if len(names) > _MAX_NAMES:
             shown += f" and {len(names) - _MAX_NAMES:,} more"
         prefix = f"{'table' if len(names) == 1 else 'tables'} {shown}: " if names else ""
-        return f"{prefix}{what} [{start}, {end}): {loss.reason}"
+        rows = self.rows(loss.keys)
+        held = "".join(f"; {each}" for each in rows[:_MAX_NAMES])
+        if len(rows) > _MAX_NAMES:
+            held += f"; and {len(rows) - _MAX_NAMES:,} more"
+        return f"{prefix}{what} [{start}, {end}): {loss.reason}{held}"

@@ -104,6 +104,25 @@ def is_complete_at_end_ts(job: Reading, newest_commit_ts: int) -> bool:
     return _guaranteed_end_ts(job, newest_commit_ts) >= job.scope.end_ts
 
 
+def has_last_writes(job: Reading, read: ReadPlan, newest_commit_ts: int) -> bool:
+    """Return whether all stores are stopped, and the plan has every write that they acknowledged.
+
+    This does not raise the recovery point: the stores may be copies, whose cluster kept running.
+    """
+    stores = job.stores
+    if any(source.is_live for source in stores.sources) or job.is_part:
+        return False
+    replicas = [each for each in stores.replica_statuses if each.has_data]
+    is_alone = bool(replicas) and all(len(each.voters) == 1 for each in replicas)
+    return (
+        (stores.is_final if stores.choices is not None else is_alone)
+        and not (read.lost or read.uncertain or _recovery_points_by_region(job, read))
+        and newest_commit_ts <= job.scope.end_ts
+        and not is_clock_behind(job, newest_commit_ts)
+        and not is_older_than_base(stores, job.base)
+    )
+
+
 def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     """Return the timestamp up to which the backup is sure to contain every committed write.
 

@@ -13,17 +13,17 @@ class TableNames(Struct, frozen=True):
     """A lookup of table, partition and index names by their IDs.
 
     `tables` maps a table or partition ID to `db.table` or `db.table/partition`. `indexes` maps such
-    an ID and an index ID to the index name.
+    an ID and an index ID to the index name. `definitions` are the tables themselves.
     """
 
     tables: dict[int, str] = field(default_factory=dict)
     indexes: dict[tuple[int, int], str] = field(default_factory=dict)
-    _whole: list[str] = field(default_factory=list)
+    definitions: list[TableInfo] = field(default_factory=list)
 
     @property
     def listed(self) -> tuple[str, ...]:
         """The sorted names of all tables, without partition names."""
-        return tuple(sorted(self._whole))
+        return tuple(sorted(each.full_name for each in self.definitions))
 
     @classmethod
     def of(cls, tables: Iterable[TableInfo]) -> TableNames:
@@ -37,7 +37,7 @@ class TableNames(Struct, frozen=True):
 
     def add(self, table: TableInfo) -> None:
         """Add the names of a table and of its partitions and indexes."""
-        self._whole.append(table.full_name)
+        self.definitions.append(table)
         self.tables.update(table.physical_names)
         for table_id in table.physical_ids:
             for index in table.indexes:

@@ -10,6 +10,7 @@ from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
 from bkctl.ui.reports.backups import backup_properties, format_key_range
+from bkctl.ui.reports.lost_rows import damage_lines
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import with_names
 
@@ -48,7 +49,7 @@ def backup_page(details: BackupDetails, url: str, now: float) -> str:
             html.section("Details", html.facts(backup_properties(details, now))),
         ],
         now,
-        state=details.summary.state.value,
+        state=details.summary.shown_state,
     )
 
 
@@ -74,6 +75,7 @@ def _describe_problems(details: BackupDetails) -> Iterator[str]:
             for each in report.errors
         ),
         *(f"no region covered {format_key_range(gap)}" for gap in report.gaps),
+        *damage_lines(report.lost, report.uncertain),
     ]
     yield from problems[:_MAX_LISTED]
     if len(problems) > _MAX_LISTED:

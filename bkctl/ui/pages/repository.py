@@ -78,7 +78,7 @@ def _notes(node: ChainNode, has_several_stores: bool) -> Iterator[str]:
 
 def _list_problems(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
     lines = [
-        f"{node.backup.name}: {'; '.join([node.backup.state.value, *problems])}"
+        f"{node.backup.name}: {'; '.join([node.backup.shown_state, *problems])}"
         for node, _ in found
         if (problems := [*describe_problems(node), *_describe_dependents(node)])
     ]

@@ -49,7 +49,7 @@ class Timeline:
             backup.name,
             " · ".join([part for part in (format_time_range(backup), *notes) if part]),
             (BarSpan(start, end, look),) if facts.end_ts else (),
-            format_size(facts.size) if facts.files else backup.state.value,
+            format_size(facts.size) if facts.files else backup.shown_state,
             format_count(facts.total_kvs, "record") if facts.files else "",
             depth,
         )

@@ -112,10 +112,10 @@ def log_report(report: Report) -> None:
         "seconds": report.seconds,
         "storage": report.storage,
     }
-    if report.status == "ok":
+    if report.is_published:
         log.detail("published", f"{report.name}: published", **fields)
     else:
-        message = f"{report.name}: {report.status}, nothing is published"
+        message = f"{report.name}: {report.shown_status}, nothing is published"
         log.detail("not_published", message, "error", **fields)
 
 

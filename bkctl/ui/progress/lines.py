@@ -8,7 +8,7 @@ from typing import TextIO
 
 from bkctl.process.events import JobRange
 from bkctl.ui.terminal import log, redaction
-from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.printable import printable
 
 _MAX_SHOWN_KEY = 60
@@ -24,8 +24,7 @@ def failure_line(
     The line shows the Region, the start and end keys, the error kind and any error message. A
     range that the run may retry is only called unfinished, and its message is left out.
     """
-    start = shorten_middle(describe_key(backup_range.raw_start_key, "(start)"), _MAX_SHOWN_KEY)
-    end = shorten_middle(describe_key(backup_range.raw_end_key, "(end)"), _MAX_SHOWN_KEY)
+    start, end = describe_ends(backup_range.raw_start_key, backup_range.raw_end_key, _MAX_SHOWN_KEY)
     why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
     outcome = f"is unfinished: {kind}" if may_retry else f"failed: {why}"
     return printable(f"region {backup_range.region.id} [{start}, {end}) {outcome}")

@@ -10,9 +10,10 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.br_compat import describe_br_reader
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
+from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_names, format_size
-from bkctl.ui.terminal.keys import describe_key, shorten_middle, with_names
+from bkctl.ui.terminal.keys import describe_ends, shorten_middle, with_names
 from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.redaction import names
 from bkctl.ui.terminal.rows import Row, print_rows
@@ -33,6 +34,7 @@ def summary_document(backup: BackupSummary) -> dict[str, object]:
     return {
         "name": backup.name,
         "state": backup.state.value,
+        "partial": facts.is_partial,
         "running": backup.is_running,
         "remark": backup.remark,
         "kind": facts.kind or None,
@@ -120,7 +122,7 @@ def details_document(details: BackupDetails) -> dict[str, object]:
         if table
         else None,
         "tables": details.tables and details.tables.listed,
-        "report": details.report.to_json_dict() if details.report else None,
+        "report": report_document(details.report) if details.report else None,
     }
 
 
@@ -144,7 +146,7 @@ def _ratio(plain: int, stored: int) -> float | None:
 def print_details(page: Page, details: BackupDetails, now: float) -> None:
     """Print the details of one backup; `now` is in Unix seconds."""
     backup, meta = details.summary, details.meta
-    page.line(f"{page.bold(backup.name)}: {backup.state.value}")
+    page.line(f"{page.bold(backup.name)}: {backup.shown_state}")
     for name, text in backup_properties(details, now):
         page.line(f"  {name:<9}{text}")
     if meta is not None and details.families:
@@ -173,9 +175,14 @@ def print_details(page: Page, details: BackupDetails, now: float) -> None:
     _print_report(page, details)
 
 
-def _known_through(backup: BackupSummary) -> Iterator[tuple[str, str]]:
-    through = backup.facts.through
-    if through and through < (backup.facts.end_ts or 0):
+def _known_through(details: BackupDetails) -> Iterator[tuple[str, str]]:
+    facts, report = details.summary.facts, details.report
+    through = facts.through
+    if not through or through >= (facts.end_ts or 0):
+        return
+    if report is not None and report.stopped:
+        yield "writes", "the stores were stopped; no write that they had acknowledged is missing"
+    else:
         yield (
             "complete",
             f"only up to the recovery point {format_ts(through)}; later writes may be missing",
@@ -209,7 +216,7 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
     if facts.end_ts:
         start = f"{facts.start_ts} to " if facts.start_ts else ""
         yield "window", f"{describe_window(backup)} (TSO {start}{facts.end_ts})"
-    yield from _known_through(backup)
+    yield from _known_through(details)
     yield from _ranges(details)
     if facts.cluster_id or facts.store_id:
         yield "source", f"cluster {facts.cluster_id or '?'}, store {facts.store_id or 'several'}"
@@ -255,8 +262,7 @@ def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
 
 def format_key_range(keys: KeyRange) -> str:
     """Format a key range as "START to END", shortening long keys."""
-    start = shorten_middle(describe_key(keys.start_key, "(start)"), _MAX_KEY)
-    return f"{start} to {shorten_middle(describe_key(keys.end_key, '(end)'), _MAX_KEY)}"
+    return " to ".join(describe_ends(keys.start_key, keys.end_key, _MAX_KEY))
 
 
 def _figures(totals: Totals) -> tuple[str, str, str, str]:
@@ -277,8 +283,7 @@ def _print_regions(page: Page, details: BackupDetails) -> None:
             (
                 str(region.region_id),
                 str(region.epoch_version),
-                shorten_middle(describe_key(region.keys.start_key, "(start)"), _MAX_KEY),
-                shorten_middle(describe_key(region.keys.end_key, "(end)"), _MAX_KEY),
+                *describe_ends(region.keys.start_key, region.keys.end_key, _MAX_KEY),
                 *_figures(region.totals),
             )
         )
@@ -296,7 +301,7 @@ def _print_report(page: Page, details: BackupDetails) -> None:
     page.line("")
     counts = report.ranges
     page.line(
-        f"run: {report.status}, {counts.done} of {format_count(counts.total, 'range')} done, "
+        f"run: {report.shown_status}, {counts.done} of {format_count(counts.total, 'range')} done, "
         f"{counts.failed} failed, {counts.skipped} skipped, in {format_duration(report.seconds)}"
     )
     if report.merged_from:
@@ -310,6 +315,8 @@ def _print_report(page: Page, details: BackupDetails) -> None:
     for each in report.uncertain[:_MAX_LISTED]:
         page.line(f"  uncertain {format_key_range(each.keys)}: {with_names(each.reason)}")
     _print_rest(page, len(report.uncertain) - _MAX_LISTED, "uncertain range")
+    for line in damage_lines(report.lost, report.uncertain):
+        page.line(f"  {line}")
     for repair in report.repairs[:_MAX_LISTED]:
         page.line(f"  warning: {repair}")
     _print_rest(page, len(report.repairs) - _MAX_LISTED, "warning")

@@ -121,7 +121,7 @@ def _tree_row(node: ChainNode, now: float, branch: str, lead: str, columns: Sequ
     backup, facts, marks = node.backup, node.backup.facts, node.backup.marks
     texts = {
         "backup": f"{branch}{backup.name}",
-        "state": "running" if backup.is_running else backup.state.value,
+        "state": "running" if backup.is_running else backup.shown_state,
         "store": _store(backup),
         "cluster": str(facts.cluster_id or ""),
         "age": format_duration(now - backup.created) if backup.created else "",
@@ -178,7 +178,10 @@ def describe_problems(node: ChainNode) -> Iterator[str]:
 
 def _totals(catalog: Catalog) -> str:
     complete = [backup for backup in catalog.backups if backup.is_complete]
-    parts = [format_count(len(complete), "complete backup")]
+    partial = sum(backup.facts.is_partial for backup in complete)
+    parts = [format_count(len(complete) - partial, "complete backup")]
+    if partial:
+        parts.append(f"{format_count(partial)} partial")
     for state in (each for each in BackupState if each is not BackupState.COMPLETE):
         count = sum(backup.state is state for backup in catalog.backups)
         if count:

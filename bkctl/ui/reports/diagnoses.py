@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.tso import compose, format_ts
-from bkctl.doctor.affected_tables import affected_tables, affects_schemas
+from bkctl.doctor.affected_tables import find_affected
 from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
+from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
-from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_ends
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 _MOST_LINES, _MOST_NAMES, _KEY_WIDTH = 10, 20, 60
+_UNBOUNDED = "the first key", "the last key"
+_NO_SCHEMAS = (
+    "TiDB's table definitions (schemas) cannot be read, so TiDB cannot use the rescued rows. To "
+    "get them as tables, run bkctl export with --schemas-from and an older backup"
+)
 _OUTCOMES = {
     0: "the backup is complete",
     7: "Regions without a quorum may lack recent writes",
@@ -70,6 +76,7 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
     status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
     if diagnosis.is_only_denied or diagnosis.awaits_access:
         status = "denied" if diagnosis.is_only_denied else "damaged"
+    affected = {kind: find_affected(each, diagnosis) for kind, each in _ranges(trial).items()}
     regions = None
     if trial.regions is not None:
         regions = {
@@ -81,14 +88,12 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
         "status": status,
         "stores": [_store_document(store, diagnosis) for store in diagnosis.stores],
         "regions": regions,
-        **{kind: list(map(_range_document, ranges)) for kind, ranges in _ranges(trial).items()},
+        **{kind: range_documents(ranges) for kind, ranges in _ranges(trial).items()},
         "affected": {
-            kind: {
-                "tables": affected_tables(ranges, trial.names),
-                "schemas": trial.names is not None and affects_schemas(ranges),
-            }
-            for kind, ranges in _ranges(trial).items()
+            kind: {"tables": each.tables, "schemas": each.schemas}
+            for kind, each in affected.items()
         },
+        "share_at_risk": {kind: affected[kind].share for kind in ("lost", "uncertain")},
         "total_kvs": trial.outcome.total_kvs if backup and trial.outcome else 0,
         "notes": diagnosis.notes,
         "reason": diagnosis.reason or None,
@@ -119,15 +124,6 @@ def _store_document(store: StoreCheck, diagnosis: Diagnosis) -> dict[str, object
     }
 
 
-def _range_document(keys: UncoveredKeys) -> dict[str, object]:
-    return {
-        "start_key": keys.keys.start_key.hex().upper(),
-        "end_key": keys.keys.end_key.hex().upper(),
-        "region_id": keys.region_id,
-        "reason": keys.reason,
-    }
-
-
 def _last_write(store: StoreCheck) -> str | None:
     return format_ts(compose(int(store.written_at) * 1000)) if store.written_at > 0 else None
 
@@ -145,7 +141,7 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> Non
         page.line(f"{line} ({ids})" if trial.without_quorum else line)
     for kind, ranges in _ranges(trial).items():
         if ranges:
-            _print_ranges(page, _HEADINGS[kind], ranges, trial)
+            _print_ranges(page, kind, ranges, diagnosis)
     for note in diagnosis.notes:
         page.line(f"Note: {note}.")
     if diagnosis.awaits_access:
@@ -197,20 +193,37 @@ def _print_store(page: Page, store: StoreCheck) -> None:
         _print_rest(page, len(messages))
 
 
-def _print_ranges(page: Page, heading: str, ranges: Sequence[UncoveredKeys], trial: Trial) -> None:
-    joined = KeySet.of(each.keys for each in ranges).ranges
-    page.line(f"{heading}: {format_count(len(joined), 'key range')}")
+def _print_ranges(
+    page: Page, kind: str, ranges: Sequence[UncoveredKeys], diagnosis: Diagnosis
+) -> None:
+    joined, affected = (
+        KeySet.of(each.keys for each in ranges).ranges,
+        find_affected(ranges, diagnosis),
+    )
+    heading = f"{_HEADINGS[kind]}: {format_count(len(joined), 'key range')}"
+    if affected.share is not None and kind != "uncovered":
+        heading += f", {_format_share(affected.share)} of the data"
+    page.line(heading)
     for keys in joined[:_MOST_LINES]:
-        start = shorten_middle(describe_key(keys.start_key, "the first key"), _KEY_WIDTH)
-        end = shorten_middle(describe_key(keys.end_key, "the last key"), _KEY_WIDTH)
+        start, end = describe_ends(keys.start_key, keys.end_key, _KEY_WIDTH, _UNBOUNDED)
         page.line(f"  from {start} to {end}")
     _print_rest(page, len(joined))
-    if tables := affected_tables(ranges, trial.names):
-        page.line(f"  tables: {format_names(redaction.names(tables), _MOST_NAMES)}")
-    if trial.names is not None and affects_schemas(ranges):
+    if affected.tables:
+        page.line(f"  tables: {format_names(redaction.names(affected.tables), _MOST_NAMES)}")
+    for line in row_lines(joined, known_tables()):
+        page.line(f"  {line}")
+    if affected.schemas and diagnosis.trial.names is not None:
         page.line(
             "  TiDB's table definitions are affected, so the list of tables may be incomplete"
         )
+    elif affected.schemas:
+        page.line(f"  {_NO_SCHEMAS}")
+
+
+def _format_share(share: float) -> str:
+    if share < 0.001:
+        return "less than 0.1%"
+    return f"about {share:.1%}" if share < 0.1 else f"about {share:.0%}"
 
 
 def _print_rest(page: Page, count: int) -> None:

@@ -26,7 +26,7 @@ from bkctl.ui.terminal.columns import (
 )
 from bkctl.ui.terminal.columns import KeyRangeCell as KeyRangeCell
 from bkctl.ui.terminal.human import format_count, format_size
-from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.output import Page
 
 _MAX_LISTED = 10
@@ -328,8 +328,7 @@ def _print_gaps(page: Page, gaps: Sequence[KeyRangeCell]) -> None:
     page.line(f"gaps: {format_count(len(gaps), 'range')} of keys that no region covers")
     width = max(MIN_KEY_WIDTH, (page.width - len("   to ")) // 2)
     for gap in gaps[:_MAX_LISTED]:
-        start = shorten_middle(describe_key(gap.start_key, "(start)"), width)
-        end = shorten_middle(describe_key(gap.end_key, "(end)"), width)
+        start, end = describe_ends(gap.start_key, gap.end_key, width)
         page.line(f"  {start} to {end}")
     _print_rest(page, len(gaps) - _MAX_LISTED, "gap")
 

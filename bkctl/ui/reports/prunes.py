@@ -154,7 +154,7 @@ def _title(group: RetentionGroup) -> str:
 def _about(decision: Decision) -> str:
     backup = decision.backup
     if decision.kind in _BACKUPS:
-        kind = backup.facts.kind or backup.state.value
+        kind = backup.facts.kind or backup.shown_state
         end = backup.facts.end_ts
         ended = format_ts(end).partition(",")[0] if end else f"{time_of(backup):%Y-%m-%dT%H:%M:%SZ}"
         return f"{kind:<5} {ended:<24}"

@@ -14,7 +14,7 @@ def print_outcome(page: Page, report: Report) -> None:
     """
     state = "published" if report.is_published else "nothing is published"
     if report.status != "ok":
-        state = f"{report.status}, {state}"
+        state = f"{report.shown_status}, {state}"
     page.line(f"{page.bold(report.name)}: {state}")
     page.line(f"  where   {report.storage}")
 

@@ -28,6 +28,8 @@ _MARKS = {b"_r": "r", b"_i": "i"}
 # The suffix of the end key of a table's files; see `bkctl.tidb.tablecodec`.
 _END_SUFFIX = b"\xff" * 9
 _ELLIPSIS = "…"
+# The type flags with which a clustered primary key starts, unless it is a single integer.
+_COLUMN_FLAGS = range(1, 8)
 _HEX_TABLE_KEY = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")
 
 
@@ -76,6 +78,24 @@ def shorten_middle(text: str, width: int) -> str:
     return text[:head] + _ELLIPSIS + text[len(text) - (kept - head) :]
 
 
+def describe_ends(
+    start_key: bytes, end_key: bytes, width: int, unbounded: tuple[str, str] = ("(start)", "(end)")
+) -> tuple[str, str]:
+    """Format the ends of a key range in about `width` characters each, keeping their difference."""
+    start, end = describe_key(start_key, unbounded[0]), describe_key(end_key, unbounded[1])
+    short = shorten_middle(start, width), shorten_middle(end, width)
+    if short[0] != short[1]:
+        return short
+    shared = next((n for n, (a, b) in enumerate(zip(start, end, strict=False)) if a != b), None)
+    if shared is None:
+        return short if start == end else (start, end)
+    kept = shared + 1 + width // 4
+    start, end = (
+        shorten_middle(each[:kept], width) + _ELLIPSIS * (len(each) > kept) for each in (start, end)
+    )
+    return start, end
+
+
 def _tidb_key(raw_key: bytes) -> str | None:
     """Format a TiDB key by its table ID and its row or index; return None for any other key.
 
@@ -97,7 +117,9 @@ def _tidb_key(raw_key: bytes) -> str | None:
     rest = rest[2:]
     if rest == _END_SUFFIX:
         return f"{name}_end"
-    if len(rest) < _NUMBER_SIZE or (mark == "r" and len(rest) > _NUMBER_SIZE + 1):
+    if len(rest) < _NUMBER_SIZE or (
+        mark == "r" and (len(rest) > _NUMBER_SIZE + 1 or rest[0] in _COLUMN_FLAGS)
+    ):
         # A table's first key, or a row whose handle is not a number but encoded columns.
         return f"{name}_{rest.hex().upper()}" if rest else name
     number = _number(rest[:_NUMBER_SIZE])

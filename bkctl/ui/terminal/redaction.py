@@ -29,6 +29,7 @@ _QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 _IS_NOT = r"(?= is not? )"
 # The patterns are applied in order. Group 1 is kept, and the rest of the match becomes the mark.
 _USER_DATA = (
+    r"([`)] WHERE ).+",
     rf"(\[){_HEX}(?=, (?:{_HEX})?\))",
     rf"(\[\??, ){_HEX}(?=\))",
     rf"""((?:key|keys|primary|value of|order at|near)"?[ :=]+"?){_HEX}""",
@@ -110,6 +111,8 @@ def _hidden(name: str, value: Any) -> Any:
     `name` is the name of the JSON field that holds `value`. It determines whether a string is
     hidden entirely, kept as it is, or searched for keys and table names.
     """
+    if name == "row_ranges":
+        return []
     if isinstance(value, str):
         if name in _USER_FIELDS:
             return MARK if value else value

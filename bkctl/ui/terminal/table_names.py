@@ -29,9 +29,9 @@ def table_name(table_id: int) -> str | None:
     return None if _known is None else _known.tables.get(table_id)
 
 
-def all_table_names() -> dict[int, str]:
-    """Return the name of each known table or partition by its ID."""
-    return {} if _known is None else _known.tables
+def known() -> TableNames | None:
+    """Return the loaded tables, or None."""
+    return _known
 
 
 def index_name(table_id: int, index_id: int) -> str | None:
