@@ -50,6 +50,21 @@ def decode(encoded_key: bytes) -> bytes:
     raise _diagnose(encoded_key)
 
 
+def first_key_from(data: bytes) -> bytes:
+    """Return the least raw key whose encoding `data` starts with or sorts before.
+
+    `data` can be any bytes, such as a shortened key from an SST file's index.
+    """
+    found = b""
+    for at in range(0, len(data), _ENCODED_GROUP):
+        group, marker = data[at : at + _GROUP], data[at + _GROUP : at + _ENCODED_GROUP]
+        if marker != b"\xff":
+            size = _GROUP - (_MARKER - marker[0]) if marker else 0
+            return found + group[: max(len(group.rstrip(b"\0")), size)]
+        found += group
+    return found
+
+
 def _padding(markers: bytes) -> int:
     """Return the number of padding bytes at the end of a memcomparable key.
 

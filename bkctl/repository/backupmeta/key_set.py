@@ -142,7 +142,9 @@ def _range_start(keys: KeyRange) -> bytes:
 def _format_range(keys: KeyRange) -> str:
     """Format a range in hexadecimal. Long keys are cut, but only after they differ."""
     ends = keys.start_key, keys.end_key
-    shared = next((n for n, (a, b) in enumerate(zip(*ends, strict=False)) if a != b), min(map(len, ends)))
+    shared = next(
+        (n for n, (a, b) in enumerate(zip(*ends, strict=False)) if a != b), min(map(len, ends))
+    )
     size = max(_MIN_FORMATTED_BYTES, shared + 8)
     start, end = (
         each.hex().upper() if len(each) <= size + 1 else f"{each[:size].hex().upper()}…"

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from bkctl.codec.memcomparable import encode
+from bkctl.codec.memcomparable import encode, first_key_from
 from bkctl.tidb.row.datums import decimal_size
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import NOT_NULL, PRIMARY, UNSIGNED, Column
@@ -24,7 +24,6 @@ from bkctl.tidb.values import decode_column as kinds
 _TEXT, _SIGNED, _UNSIGNED, _REAL, _DECIMAL, _TIME = b"\1", b"\3", b"\4", b"\5", b"\6", b"\7"
 _SIGN_BIT, _ALL_BITS = 1 << 63, (1 << 64) - 1
 _BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
-_GROUP, _EMPTY_MARK = 8, 0xF7
 _MICROS, _DAY = 10**6, 86400 * 10**6
 _MAX_TIME = (839 * 3600 - 1) * _MICROS
 _UTF8_BINARY = frozenset({"utf8mb4_bin", "utf8_bin", "utf8mb4_0900_bin"})
@@ -248,7 +247,7 @@ def _texts(column: Column, prefix_length: int) -> Callable[[bytes], Place]:
     def locate(data: bytes) -> Place:
         if data[:1] > _TEXT:
             return Place(None)
-        sort_key = _least_string(data[1:]) if data[:1] == _TEXT else b""
+        sort_key = first_key_from(data[1:]) if data[:1] == _TEXT else b""
         encoded, in_hex = _TEXT + encode(sort_key), f"x'{sort_key.hex()}'"
         if collation == "binary":
             value = Value(name, in_hex, encoded)
@@ -259,18 +258,6 @@ def _texts(column: Column, prefix_length: int) -> Callable[[bytes], Place]:
         return Place(value, is_least=not sort_key)
 
     return locate
-
-
-def _least_string(data: bytes) -> bytes:
-    """Return the least string whose encoding `data` starts with or sorts before."""
-    found = b""
-    for at in range(0, len(data), _GROUP + 1):
-        group, mark = data[at : at + _GROUP], data[at + _GROUP : at + _GROUP + 1]
-        if mark != b"\xff":
-            size = max(len(group.rstrip(b"\0")), mark[0] - _EMPTY_MARK if mark else 0)
-            return found + group[:size]
-        found += group
-    return found
 
 
 def _text_of(sort_key: bytes, collation: str) -> str | None:

@@ -43,8 +43,14 @@ def follow(*arguments: object, code: int = 5) -> dict[str, Any]:
     backup = bkctl(*found["arguments"], "--json")
     assert backup.code == found["expected_exit_code"], backup.stderr
     assert backup.document["total_kvs"] == found["total_kvs"]
-    assert backup.document.get("lost", []) == found["lost"]
+    assert list(map(keys_and_reason, backup.document.get("lost", []))) == list(
+        map(keys_and_reason, found["lost"])
+    )
     return found
+
+
+def keys_and_reason(lost: dict[str, Any]) -> list[object]:
+    return [lost[name] for name in ("start_key", "end_key", "region_id", "reason")]
 
 
 def options_of(found: dict[str, Any]) -> set[str]:

@@ -49,5 +49,10 @@ def test_losing_non_user_data_affects_no_user_keys() -> None:
     whole = b"z" + encode(b"row-1")
     assert raw_keys_between(whole, whole + b"\0", has_plain_keys=False) == (
         b"row-1",
-        b"row-1\0\0\0\0",
+        b"row-1\0",
     )
+
+
+def test_the_key_after_a_separator_is_not_lost() -> None:
+    lower, upper = ((b"z" + encode(key))[:6] for key in (b"row-1", b"row-5"))
+    assert raw_keys_between(lower, upper + b"\0", has_plain_keys=False) == (b"row-1", b"row-5")

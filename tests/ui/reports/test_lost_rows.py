@@ -71,7 +71,11 @@ def test_the_listed_rows_are_the_missing_ones():
     assert found["share_at_risk"]["lost"] == pytest.approx(len(listed) / len(ROWS), rel=0.25)
 
     assert line in backup.stdout
-    for command in (("doctor", "--db", "store"), ("show", name, *STORAGE), ("verify", name, *STORAGE)):
+    for command in (
+        ("doctor", "--db", "store"),
+        ("show", name, *STORAGE),
+        ("verify", name, *STORAGE),
+    ):
         assert line in bkctl(*command).stdout, command
         hidden = bkctl(*command, "--redact").stdout + bkctl(*command, "--redact", "--json").stdout
         assert "WHERE" not in hidden
