@@ -31,16 +31,14 @@ if TYPE_CHECKING:
 HELP = """\
 NAME is the last backup of the chain; the default, latest, is the newest in the repository. No store
 is read. The result has the same records, counts and checksum as a full backup taken at that
-timestamp. Every file is verified first, and the result is not finalized if one is corrupt. The
+timestamp. Every file is verified, and the result is not finalized if one is corrupt. The
 chain is left unchanged, but restore and later incremental backups use the merged backup. If the
 chain is already a single full backup, merge does nothing and succeeds.
 
 Use --resume to continue an interrupted merge. On the same machine, it resumes automatically.
 
-With a local repository, temporary files are hard links and need no space. With object storage,
-encrypted files, or --work-dir on another file system, they need about 512 MiB per worker, or more
-if single files are larger. Temporary copies of encrypted files are plaintext, and are kept outside
-the repository.
+The chain is read in place. With object storage, only the new files are kept in --work-dir, until
+they are uploaded.
 
 \b
 Example:
@@ -129,15 +127,15 @@ def _merge(
     as_json: bool,
 ) -> MergeResult:
     from bkctl.maintain.merge.merge import merge as merge_chain
-    from bkctl.maintain.merge.workers import merge_workers
+    from bkctl.source.dispatch.local_executor import backup_workers
     from bkctl.storage.url import load_backend
     from bkctl.ui.progress.listeners import make_listener
 
     load_backend(request.storage)
     # Report inside the block, so that a signal after finalizing does not change the outcome.
-    with merge_workers(request.jobs) as pool, stop_on_signal() as stop:
+    with backup_workers(request.jobs) as executor, stop_on_signal() as stop:
         listener = with_job_count_notice(make_listener(progress.value), asked_jobs)
-        result = merge_chain(request, listener, stop.is_asked, options.notify, pool)
+        result = merge_chain(request, listener, stop.is_asked, options.notify, executor)
         _report_result(request, result, as_json=as_json)
     if result.report is not None and result.report.status == "cancelled":
         raise CancelledError(stop.signum)
@@ -252,7 +250,7 @@ def _print_report(page: Page, report: Report) -> None:
     page.line(f"  as of   {report.end_ts} ({format_ts(report.end_ts)})")
     page.line(f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed")
     print_figures(page, report)
-    # Ranges that were merged together fail with the same message, so print it once.
+    # Ranges that share a corrupt file fail with the same message, so print it once.
     _print_lines(page, list(dict.fromkeys(error.message for error in report.errors)))
 
 

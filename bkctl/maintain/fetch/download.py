@@ -129,7 +129,7 @@ class ReadyFile(Struct, frozen=True):
 
 
 class FileFetcher:
-    """Downloads or hard-links backup files into a local directory, for a restore or merge.
+    """Downloads or hard-links backup files into a local directory, for a restore.
 
     - `local_root`: the storage's directory if the storage is local.
     - `staging`: the directory that receives the files.

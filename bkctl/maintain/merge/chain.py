@@ -18,7 +18,8 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
 from bkctl.maintain.fetch.download import plan_parts
-from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges
+from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
+from bkctl.regions.plan import BackupRange
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
@@ -61,7 +62,7 @@ class MergeChain(Struct, frozen=True):
 
     backups: tuple[BackupSummary, ...]
     files: tuple[LayeredFile, ...]
-    ranges: tuple[MergeRange, ...]
+    ranges: tuple[BackupRange, ...]
     findings: tuple[Finding, ...]
     gaps: tuple[KeyRange, ...] = ()
     skipped: tuple[Skipped, ...] = ()

@@ -2,7 +2,7 @@
 
 1. read       read the chain's metadata and plan the key ranges
 2. claim      reserve the new backup's name, or resume an unfinished merge
-3. merge      workers load batches of ranges into temporary stores and back them up
+3. merge      workers back up the chain as they would a store, and check its files' hashes
 4. finalize   write backupmeta last, as for any backup
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,13 +32,8 @@ from bkctl.backup.finalize.resume import (
 from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain
-from bkctl.maintain.merge.plan import PORTION_RANGES, Portions, portion_size
-from bkctl.maintain.merge.worker import MergeTask
-from bkctl.maintain.merge.workers import merge_workers
 from bkctl.process.events import Listener, Listeners
-from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
-from bkctl.process.pool import WorkerPool
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import RangeCounts, Report
@@ -47,12 +42,17 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
-from bkctl.source.dispatch.dispatcher import BackupRun, RunResult
-from bkctl.source.model.range_progress import finished_span, subtract_spans
-from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import finished_span
+from bkctl.source.model.scope import Scope
+from bkctl.source.scan.chain import PlannedChain
+from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, ChainRef
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
-from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
@@ -120,21 +120,21 @@ def merge(
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
-    pool: WorkerPool | None = None,
+    executor: Executor | None = None,
 ) -> MergeResult:
-    """Merge a backup chain into one full backup, using the worker processes of `pool`.
+    """Merge a backup chain into one full backup, using the worker processes of `executor`.
 
-    The new backup is finalized only if every key range succeeds. A corrupt file fails all ranges of
-    each batch that needs it, and the result's report lists them. A chain with only one backup, or
+    The new backup is finalized only if every key range succeeds. A corrupt file fails the ranges
+    that need it, and the result's report lists them. A chain with only one backup, or
     with corrupt metadata, is not merged.
 
     The repository lock is held throughout, and `notify` receives messages about it. Raise
     UsageError before any work starts, RepositoryLockedError if another run is writing, and
     StorageError if the repository fails.
     """
-    if pool is None:
-        with merge_workers(request.jobs) as own_pool:
-            return merge(request, listener, is_cancelled, notify, own_pool)
+    if executor is None:
+        with backup_workers(request.jobs) as own:
+            return merge(request, listener, is_cancelled, notify, own)
     started_at, pace_notes = time.time(), PaceNotes()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.work_dir)
@@ -151,15 +151,23 @@ def merge(
         backup_dir = BackupDir(storage, name)
         chain = _keep_original_splitting(chain, backup_dir)
         finished = _claim_or_resume(request, storage, backup_dir, chain)
-        with _work_directories(request, storage, name) as (staging, stores):
-            task = _task(request, chain, name, staging, stores)
-            listeners = Listeners(listener, pace_notes)
-            result = _run(request, task, chain, finished, pool, listeners, is_cancelled)
+        output = Output(
+            storage,
+            request.storage,
+            name,
+            compression=request.compression,
+            sst_max_size=request.sst_max_size,
+            cipher=request.cipher,
+            rate_limit=request.rate_limit,
+            by_table=chain.has_schemas,
+        )
+        context = RunContext(executor, Listeners(listener, pace_notes), is_cancelled, notify)
+        result = _run(request, chain, output, finished, context)
         report = _report(request, name, chain, result, finished, started_at)
         report = structs.replace(report, pace=pace_notes.pace)
         if report.status == "ok":
             meta = _meta(chain, result)
-            if task.by_table:
+            if output.by_table:
                 meta, notes = with_schemas(backup_dir, meta, report.covered or (), notify=notify)
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
@@ -257,88 +265,37 @@ def _chain_hash(chain: MergeChain) -> str:
     return hashlib.sha256(b"".join(each.facts.sha256 for each in chain.backups)).hexdigest()
 
 
-@contextlib.contextmanager
-def _work_directories(
-    request: MergeRequest, storage: Storage, name: str
-) -> Iterator[tuple[Path, Path]]:
-    """Create a merge's two temporary directories, and remove them when the `with` block ends.
-
-    Yield (directory for output files, directory for temporary RocksDB stores). Both are inside the
-    repository if it is local, so that files can be hard-linked. There are two exceptions for the
-    RocksDB stores: `request.work_dir` overrides their location, and they never go into an encrypted
-    repository, because they hold plaintext.
-
-    Temporary directories that a killed merge left outside the repository are removed first.
-    """
-    staging = storage.staging_dir(name)
-    if staging is not None and request.work_dir is None and request.cipher is None:
-        try:
-            yield staging, staging
-        finally:
-            remove_folder(staging)
-        return
-    with PrivateFolder(_FOLDER, request.work_dir) as folder:
-        try:
-            yield staging or folder, folder
-        finally:
-            if staging is not None:
-                remove_folder(staging)
-
-
-def _task(
-    request: MergeRequest, chain: MergeChain, name: str, staging: Path, stores: Path
-) -> MergeTask:
-    storage = request.storage
-    if request.rate_limit is not None:
-        limit = RateLimit(request.rate_limit, stores / "rate-limit")
-        storage = structs.replace(storage, rate_limit=limit)
-    facts = chain.last.facts
-    return MergeTask(
-        views=(StoreSnapshotRef(stores, stores, facts.store_id or 0, stores),),
-        start_ts=0,
-        end_ts=facts.end_ts or 0,
-        is_raw=chain.is_raw,
-        family=chain.family or "default",
-        compression=request.compression,
-        sst_max_size=request.sst_max_size,
-        storage=storage,
-        name=name,
-        staging=staging,
-        cipher=request.cipher,
-        api_version=chain.api_version,
-        local_root=Path(storage.path) if storage.scheme == "local" else None,
-        by_table=chain.has_schemas,
-    )
-
-
 def _run(
     request: MergeRequest,
-    task: MergeTask,
     chain: MergeChain,
+    output: Output,
     finished: list[FinishedRange],
-    pool: WorkerPool,
-    listener: Listener,
-    is_cancelled: Callable[[], bool],
+    context: RunContext,
 ) -> RunResult:
-    """Merge the chain's remaining key ranges in the worker processes of `pool`.
+    """Scan the chain's remaining key ranges into `output`.
 
     `finished` lists the ranges that an earlier, interrupted merge completed. They are not merged
     again, but the returned result includes them and their files.
     """
+    facts = chain.last.facts
+    ref = ChainRef(
+        request.storage,
+        chain.names,
+        request.cipher,
+        store_id=facts.store_id or 0,
+        checks_hashes=True,
+    )
+    scope = Scope(
+        facts.end_ts or 0,
+        is_raw=chain.is_raw,
+        family=chain.family or "default",
+        api_version=chain.api_version,
+    )
+    files = [each.planned.file for each in chain.files]
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
-    left = list(subtract_spans(chain.ranges, spans))
-    total = len(left)
-    jobs = max(1, min(request.jobs, total))
-    portions = Portions(left, portion_size(chain.size, jobs))
-    pool.adjust_with(jobs)
-    listener.started(total, None, jobs)
-    try:
-        run = BackupRun(
-            pool, task, portions, listener, batch_size=PORTION_RANGES, is_cancelled=is_cancelled
-        )
-        result = run.run()
-    finally:
-        listener.finished()
+    with PrivateFolder(_FOLDER, request.work_dir) as folder:
+        source = PlannedChain(ref, scope, files, chain.ranges, work_dir=folder)
+        result = source.scan(output, spans, context)
     for done in finished:
         result.done += 1
         result.files += done.files

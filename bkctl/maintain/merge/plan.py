@@ -1,4 +1,4 @@
-"""Plan a merge: derive key ranges from the chain's files, and group the ranges into batches.
+"""Plan a merge: derive key ranges from the chain's files.
 
     files   full    |----a----|----b----|         |--c--|
             incr      |--d--|     |--e--|   |-f-|
@@ -6,8 +6,6 @@
 
 Overlapping files go into one range, so that each file is needed only once; keys without files are
 skipped. A large range is split at file boundaries, and files that cross a split are needed twice.
-Consecutive ranges are grouped by size into batches ("portions"). One worker merges each batch,
-using its own temporary store.
 """
 
 from __future__ import annotations
@@ -25,10 +23,6 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.catalog.file_stats import parse_origin
 
 RANGE_SIZE = 64 << 20
-PORTION_SIZE = 512 << 20
-PORTION_RANGES = 256
-_LEAST_PORTION = 8 << 20
-_PORTIONS_PER_JOB = 4
 
 
 class LayeredFile(Struct, frozen=True):
@@ -55,15 +49,9 @@ class LayeredFile(Struct, frozen=True):
         return not self.end_key or self.end_key > raw_key
 
 
-class MergeRange(BackupRange, frozen=True, gc=False):
-    """A key range to merge, with all files of the chain that overlap it."""
-
-    files: tuple[LayeredFile, ...] = ()
-
-
 def plan_ranges(
     files: Sequence[LayeredFile], range_size: int = RANGE_SIZE, *, is_raw: bool = False
-) -> list[MergeRange]:
+) -> list[BackupRange]:
     """Divide a backup chain's files into key ranges to merge, and return them in key order.
 
     Each range has up to about `range_size` stored bytes. `is_raw` means that keys are stored
@@ -134,13 +122,13 @@ def _split(
 
 def _make_range(
     start_key: bytes, end_key: bytes, inside: Sequence[LayeredFile], *, is_raw: bool
-) -> MergeRange:
-    """Return the MergeRange for the keys `[start_key, end_key)`; `inside` are its input files.
+) -> BackupRange:
+    """Return the range of the keys `[start_key, end_key)`; `inside` are its input files.
 
     Backup file names contain a Region ID and epoch, so the range needs them too. They are copied
     from the name of the newest input file that covers `start_key`.
     """
-    files = tuple(sorted(inside, key=lambda file: file.planned.number))
+    files = sorted(inside, key=lambda file: file.planned.number)
     at_start = (file for file in files if file.start_key <= start_key)
     origin = parse_origin(max(at_start, key=lambda file: file.layer).planned.file.name)
     first, end = (key if is_raw else key and encode(key) for key in (start_key, end_key))
@@ -150,38 +138,4 @@ def _make_range(
         end,
         RegionEpoch(0, origin.epoch_version if origin else 0),
     )
-    return MergeRange(region, first, end, is_raw, files=files)
-
-
-def portion_size(total: int, jobs: int) -> int:
-    """Return how many bytes of backup files to merge in one batch, so that all workers stay busy.
-
-    `total` is the stored size of the entire chain, and `jobs` is the number of worker processes.
-    """
-    return max(_LEAST_PORTION, min(PORTION_SIZE, total // (jobs * _PORTIONS_PER_JOB)))
-
-
-class Portions:
-    """Divides the key ranges of a merge into batches of about `size` bytes, one per worker job."""
-
-    def __init__(self, ranges: Sequence[MergeRange], size: int) -> None:
-        self._ranges, self._size = ranges, size
-        self._next = 0
-
-    def forward(self, limit: int) -> list[BackupRange]:
-        """Return the next batch of key ranges to merge, or an empty list if none remain.
-
-        A batch has at most `limit` ranges.
-        """
-        portion: list[BackupRange] = []
-        counted: set[int] = set()
-        size = 0
-        for merge_range in self._ranges[self._next : self._next + limit]:
-            new = [file for file in merge_range.files if file.planned.number not in counted]
-            size += sum(file.planned.file.size for file in new)
-            if portion and size > self._size:
-                break
-            counted.update(file.planned.number for file in new)
-            portion.append(merge_range)
-        self._next += len(portion)
-        return portion
+    return BackupRange(region, first, end, is_raw)

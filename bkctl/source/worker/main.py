@@ -435,11 +435,3 @@ def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRu
     run = JobRun(job, emit, cancelled)
     run.run()
     return run
-
-
-def run_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Back up a batch of key ranges, and wait until all of their files are saved.
-
-    `emit` receives the progress events and the result of each range.
-    """
-    begin_job(job, emit, cancelled).wait()

@@ -96,14 +96,6 @@ def validate_sst(
     SstCheck(SstReader(reader, name), FirstDamage(name), advance=advance).check()
 
 
-def check_ends(reader: SstSource, name: str) -> None:
-    """Validate an SST file's metadata and its first and last data blocks.
-
-    These are the parts that RocksDB reads when it ingests the file.
-    """
-    SstCheck(SstReader(reader, name), FirstDamage(name)).check_ends()
-
-
 def check_outline(reader: SstSource, name: str) -> None:
     """Validate the metadata and index of any SST file, without reading its data blocks."""
     for _ in validated_index(SstReader(reader, name, ingested=True)):
@@ -183,18 +175,6 @@ class SstCheck:
             del records  # free them before the next blocks are read
         if not self._damages:
             self._check_sums()
-
-    def check_ends(self) -> None:
-        """Check the metadata, the index, and the first and last data blocks."""
-        self._sst.check_values_only()
-        last: IndexEntry | None = None
-        for entry in self.index():
-            if last is None:
-                self._check_block(entry)
-            last = entry
-        if last is not None:
-            self._last_key, self._separator = None, _BEFORE_ALL
-            self._check_block(last)
 
     def index(self) -> Iterator[IndexEntry]:
         """Check everything except the data blocks, and yield the index entries in order."""

@@ -22,7 +22,6 @@ from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
 from bkctl.process.shortage import os_error_reason, shortage_in_message, write_error_advice
 
-LEVELS = 7
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
 _OPEN_FILES = 64
 # Prefixes of RocksDB errors that are caused by the file itself: no entries, unknown codec, etc.
@@ -76,16 +75,15 @@ class NewStore:
     created in addition to TiKV's own. The directory is a usable store only after `finish`.
     """
 
-    def __init__(self, path: Path, families: Iterable[str] = (), *, levels: int = LEVELS) -> None:
+    def __init__(self, path: Path, families: Iterable[str] = ()) -> None:
         """Create an empty RocksDB database in the new directory `path`.
 
-        `families` are column families to create in addition to TiKV's own. `levels` is the number
-        of LSM levels; a number above the default must also be used to open the database later.
-        Raise StorageError on failure.
+        `families` are column families to create in addition to TiKV's own. Raise StorageError on
+        failure.
         """
         self.path = path
         self.families = tuple(dict.fromkeys([*TIKV_FAMILIES, *families]))
-        options = {name: _options(levels) for name in self.families}
+        options = {name: _options() for name in self.families}
         try:
             path.mkdir(FOLDER_MODE)
         except OSError as e:
@@ -95,7 +93,7 @@ class NewStore:
             ) from None
         try:
             self._db: Rdict | None = Rdict(
-                str(path), _options(levels, creating=True), column_families=options
+                str(path), _options(creating=True), column_families=options
             )
         except Exception as e:  # noqa: BLE001 - rocksdict raises nothing narrower
             raise self._error(e) from None
@@ -217,9 +215,8 @@ def ingest_named(
     return None
 
 
-def _options(levels: int, *, creating: bool = False) -> Options:
+def _options(*, creating: bool = False) -> Options:
     options = Options(raw_mode=True)
-    options.set_num_levels(levels)
     # Compaction is left to the program that later uses the store.
     options.set_disable_auto_compactions(True)
     # This puts each backup of a chain in its own sorted level, instead of all in level 0.

@@ -37,19 +37,17 @@ class Database:
     Error messages show the original store's path, `source`, instead of the snapshot's path.
     """
 
-    _readahead = READAHEAD
     _reads = UNRESTRICTED
     hidden: HiddenKeys | None = None
     """Keys that are excluded from all scans started after this is set."""
     reused_codec = ""
     """RocksDB's name of a writer's codec; if set, scans return reusable blocks with records."""
 
-    def __init__(self, db_dir: Path, source: Path, levels: int | None = None) -> None:
+    def __init__(self, db_dir: Path, source: Path) -> None:
         """Open the RocksDB directory `db_dir` read-only.
 
-        `source` is the original store's path, which error messages show. Pass `levels` if the
-        database has more than the default number of LSM levels. Raise CorruptionError if RocksDB
-        finds corruption.
+        `source` is the original store's path, which error messages show. Raise CorruptionError if
+        RocksDB finds corruption.
         """
         self._db_dir, self._source = db_dir, source
         self._reads = begin_reading(db_dir)
@@ -58,9 +56,9 @@ class Database:
             self.families = tuple(Rdict.list_cf(str(db_dir)))
             self._db = Rdict(
                 str(db_dir),
-                rocksdb_options(levels, is_direct=is_direct),
+                rocksdb_options(is_direct=is_direct),
                 column_families={
-                    name: rocksdb_options(levels, is_direct=is_direct) for name in self.families
+                    name: rocksdb_options(is_direct=is_direct) for name in self.families
                 },
                 access_type=AccessType.read_only(False),
             )
@@ -210,7 +208,7 @@ class Database:
     def _rocksdb_scan(
         self, family: str, lower: bytes, upper: bytes, readahead: int | None
     ) -> RecordScan:
-        readahead = self._readahead if readahead is None else readahead
+        readahead = READAHEAD if readahead is None else readahead
         if self._reads.policy.bytes_per_second is None:
             return Scan(self._family(family), lower, upper, readahead, self.error)
         readahead = min(readahead, _LIMITED_READAHEAD)

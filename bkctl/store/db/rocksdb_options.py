@@ -8,15 +8,12 @@ _OPEN_FILES = 64
 _BLOCK_CACHE = 8 << 20
 
 
-def rocksdb_options(levels: int | None = None, *, is_direct: bool = False) -> Options:
+def rocksdb_options(*, is_direct: bool = False) -> Options:
     """Return RocksDB options that keep memory use bounded regardless of the number of SST files.
 
-    `levels` overrides the default number of LSM levels. With `is_direct`, SST files are read with
-    O_DIRECT, which bypasses the page cache.
+    With `is_direct`, SST files are read with O_DIRECT, which bypasses the page cache.
     """
     options = Options(raw_mode=True)
-    if levels is not None:
-        options.set_num_levels(levels)
     options.set_use_direct_reads(is_direct)
     table = BlockBasedOptions()
     table.set_block_cache(Cache(_BLOCK_CACHE))

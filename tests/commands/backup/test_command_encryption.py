@@ -24,7 +24,6 @@ _WATCHED = """
 import os
 from pathlib import Path
 from bkctl.source.worker import main as worker, uploader as saver
-from bkctl.maintain.merge import worker as merge_worker
 from bkctl.maintain.fetch import download as files
 from bkctl.sst.write import writer
 from bkctl.storage import local
@@ -38,7 +37,7 @@ def look(when):
         for folder, _, names in os.walk(place):
             for name in names:
                 path = Path(folder, name)
-                temporary = "portion-" in folder or "bkctl-view-" in folder
+                temporary = "bkctl-view-" in folder
                 if temporary and "/repository/" not in folder:
                     continue  # a store, which is what it is, outside the repository
                 try:
@@ -65,7 +64,6 @@ for owner, names in (
     (local.LocalStorage, ("write", "save_file", "save_files")),
     (cloud.CloudStorage, ("write", "save_file")),
     (files.FileFetcher, ("fetch",)),
-    (merge_worker, ("build_layers",)),
 ):
     for name in names:
         watch(owner, name)

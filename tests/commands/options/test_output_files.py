@@ -20,7 +20,6 @@ pytestmark = pytest.mark.thorough
 _TOLD = """
 import os, sys
 os.umask(int(os.environ["UMASK"], 8))
-from bkctl.maintain.merge import worker as merge_worker
 from bkctl.cluster.raft_apply import replayer
 from bkctl.restore import sst_check_and_build as build
 from bkctl.sst.write import writer
@@ -51,7 +50,6 @@ watch(local.LocalStorage, "save_file")
 watch(local.LocalStorage, "create")
 watch(local.LocalStorage, "write")
 watch(replayer.RaftReplayer, "replay")
-watch(merge_worker, "build_layers")
 watch(build.ValidatingStoreBuilder, "build")
 from bkctl.__main__ import main
 main()

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError
-from bkctl.maintain.check.file import HashingReader, PairCheck, group_files_by_range
+from bkctl.maintain.check.file import PairCheck, group_files_by_range
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.storage.local import LocalStorage
 from tests.maintain.check.test_metadata import overwrite
 from tests.support.backup_model import crc64

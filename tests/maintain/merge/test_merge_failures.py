@@ -132,9 +132,8 @@ def test_a_merge_resumes_after_a_corrupt_file_is_repaired(repository: Path) -> N
 
 @pytest.mark.thorough
 def test_a_cancelled_merge_is_not_finalized_and_resumes_without_repeating_work(
-    repository: Path, monkeypatch: pytest.MonkeyPatch
+    repository: Path,
 ) -> None:
-    monkeypatch.setattr("bkctl.maintain.merge.merge.PORTION_RANGES", 1)
     told: list[str] = []
     request = MergeRequest(parse_storage(str(repository)), name="m")
     result = merge(request, Quiet(told.append), lambda: "range_done" in told)
@@ -276,21 +275,30 @@ def test_a_raw_backup_alone_is_not_merged() -> None:
     assert (len(chain.backups), chain.findings, chain.family) == (1, (), "default")
 
 
-def test_files_are_copied_if_hard_links_are_not_possible(
-    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("one_process")
+def test_a_change_that_only_the_hash_reveals_fails_the_ranges_of_that_file(
+    repository: Path,
 ) -> None:
-    elsewhere = Path("/dev/shm")
-    if not elsewhere.is_dir() or elsewhere.stat().st_dev == tmp_path.stat().st_dev:
-        pytest.skip("no second file system")
-    work = elsewhere / f"bkctl-test-{os.getpid()}"
-    work.mkdir()
-    try:
-        report = report_of(merged(repository, name="m", work_dir=work))
-        assert list(work.iterdir()) == []
-    finally:
-        work.rmdir()
-    line = read_oracle(require_shared() / "stores" / "mvcc-short.oracle")[3]
-    assert sums(report) == (line.kvs, line.bytes, line.crc64xor)
+    """A valid SST file of the same size passes every block checksum."""
+    backup_dir = existing(repository, "b0")
+    meta = backup_dir.read_meta()
+    victim, *others = meta.files
+    files = (replace(victim, sha256=bytes(32)), *others)
+    encoded = encode_meta(replace(meta, files=files))
+    (repository / "b0" / "backupmeta").write_bytes(encoded)
+    path = repository / "b0" / "report.json"
+    digest = {"backupmeta_sha256": hashlib.sha256(encoded).hexdigest()}
+    path.write_text(json.dumps(json.loads(path.read_text()) | digest))
+    for name in ("b1", "b2"):
+        path = repository / name / "report.json"
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"base_sha256": ""}))
+    report = merged(repository, chain="b2", name="m").report
+    assert report is not None
+    assert (report.ranges.done, report.ranges.failed) == (7, 1)
+    assert report.errors[0].message == (
+        f"b0/{victim.name}: the file's SHA-256 does not match backupmeta"
+    )
+    assert len(list((repository / "m").glob("*.sst"))) == report.files
 
 
 def test_a_folder_that_a_killed_merge_left_is_removed(repository: Path, tmp_path: Path) -> None:

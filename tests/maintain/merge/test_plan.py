@@ -1,4 +1,4 @@
-"""Tests that a merge plan puts each key into one range, with all files that may contain the key."""
+"""Tests that a merge plan puts each key into one range."""
 
 from __future__ import annotations
 
@@ -8,13 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.maintain.merge.plan import (
-    LayeredFile,
-    MergeRange,
-    Portions,
-    plan_ranges,
-    portion_size,
-)
+from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
+from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import backup_file_name
 
@@ -48,14 +43,12 @@ def holds(start_key: bytes, end_key: bytes, raw_key: bytes) -> bool:
     return start_key <= raw_key and (not end_key or raw_key < end_key)
 
 
-def of(ranges: list[MergeRange], raw_key: bytes) -> list[MergeRange]:
+def of(ranges: list[BackupRange], raw_key: bytes) -> list[BackupRange]:
     return [r for r in ranges if holds(r.raw_start_key, r.raw_end_key, raw_key)]
 
 
 @given(chains(), st.integers(1, 200))
-def test_every_key_of_a_file_is_in_one_range_that_has_the_file(
-    files: list[LayeredFile], range_size: int
-) -> None:
+def test_every_key_of_a_file_is_in_one_range(files: list[LayeredFile], range_size: int) -> None:
     ranges = plan_ranges(files, range_size)
     for one, next_one in pairwise(ranges):
         assert one.raw_end_key
@@ -65,15 +58,6 @@ def test_every_key_of_a_file_is_in_one_range_that_has_the_file(
         with_key = {f.planned.number for f in files if holds(f.start_key, f.end_key, key)}
         found = of(ranges, key)
         assert len(found) == (1 if with_key else 0)
-        if found:
-            assert with_key <= {file.planned.number for file in found[0].files}
-    for merge_range in ranges:
-        for file in merge_range.files:
-            begins = not merge_range.raw_end_key or file.start_key < merge_range.raw_end_key
-            assert begins
-            assert file.ends_after(merge_range.raw_start_key)
-        numbers = [file.planned.number for file in merge_range.files]
-        assert numbers == sorted(numbers)
 
 
 @given(chains())
@@ -81,28 +65,9 @@ def test_without_a_size_limit_each_file_belongs_to_exactly_one_range(
     files: list[LayeredFile],
 ) -> None:
     ranges = plan_ranges(files, 1 << 40)
-    numbers = [file.planned.number for r in ranges for file in r.files]
-    assert sorted(numbers) == list(range(len(files)))
-
-
-@given(chains(), st.integers(1, 60), st.integers(1, 4))
-def test_batches_contain_all_ranges_in_order_and_respect_the_size_limit(
-    files: list[LayeredFile], size: int, limit: int
-) -> None:
-    ranges = plan_ranges(files, 20)
-    portions, found = Portions(ranges, size), []
-    while portion := portions.forward(limit):
-        assert len(portion) <= limit
-        assert all(isinstance(merge_range, MergeRange) for merge_range in portion)
-        wanted = {
-            file.planned.number: file.planned.file.size
-            for merge_range in portion
-            if isinstance(merge_range, MergeRange)
-            for file in merge_range.files
-        }
-        assert len(portion) == 1 or sum(wanted.values()) <= size
-        found += portion
-    assert found == ranges
+    for file in files:
+        (found,) = of(ranges, file.start_key)
+        assert not found.raw_end_key or not file.ends_after(found.raw_end_key)
 
 
 def test_unchanged_regions_become_the_merge_ranges() -> None:
@@ -128,17 +93,9 @@ def test_a_long_range_is_cut_between_its_files() -> None:
     files.append(layered(10, 1, b"00", b"10", 10))
     ranges = plan_ranges(files, 300)
     assert [r.raw_start_key for r in ranges] == [b"00", b"03", b"06", b"09"]
-    assert all(10 in {file.planned.number for file in r.files} for r in ranges)
-    assert [len(r.files) for r in ranges] == [4, 4, 4, 2]
 
 
 def test_keys_without_files_get_no_range() -> None:
     ranges = plan_ranges([layered(0, 0, b"a", b"b"), layered(1, 1, b"c", b"")])
     assert [(r.raw_start_key, r.raw_end_key) for r in ranges] == [(b"a", b"b"), (b"c", b"")]
     assert plan_ranges([]) == []
-
-
-def test_batches_keep_all_workers_busy_and_limit_disk_space() -> None:
-    assert portion_size(0, 1) == 8 << 20
-    assert portion_size(800 << 20, 2) == 100 << 20
-    assert portion_size(1 << 40, 8) == 512 << 20

@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CancelledError, CorruptionError
-from bkctl.sst.check.validation import check_ends, check_outline, validate_sst
+from bkctl.sst.check.validation import check_outline, validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.format.footer import BlockHandle
 from tests.sst.mutations import mutated, sound_files
@@ -39,7 +39,7 @@ def what_is_wrong(data: bytes, check: Callable[..., None] = validate_sst) -> str
 
 def test_valid_files_of_all_kinds_pass(tmp_path: Path) -> None:
     for data in [*sound_files(tmp_path), TableBuilder(0).build(BLOCKS)]:
-        for check in (validate_sst, check_ends, check_outline):
+        for check in (validate_sst, check_outline):
             check(BytesReader(data), "f.sst")
 
 
@@ -135,7 +135,6 @@ def test_a_valid_index_passes() -> None:
     validate_sst(BytesReader(with_index((b"b", FIRST), (b"d", SECOND))), "f.sst")
 
 
-@pytest.mark.parametrize("check", [validate_sst, check_ends])
 @pytest.mark.parametrize(
     ("entries", "what"),
     [
@@ -150,9 +149,9 @@ def test_a_valid_index_passes() -> None:
     ],
 )
 def test_an_index_that_contradicts_the_data_is_rejected(
-    entries: list[tuple[bytes, BlockHandle]], what: str, check: Callable[..., None]
+    entries: list[tuple[bytes, BlockHandle]], what: str
 ) -> None:
-    assert what in what_is_wrong(with_index(*entries), check)
+    assert what in what_is_wrong(with_index(*entries))
 
 
 def test_a_caller_can_stop_it(tmp_path: Path) -> None:
