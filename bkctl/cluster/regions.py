@@ -39,12 +39,20 @@ class Refusal(Struct, frozen=True):
     """The reason why a Region must not be backed up, in the form in which it is reported as an
     error.
 
-    `kind` is the error category, one of `bkctl.errors.KINDS`, and `message` is the text for the
-    user.
+    `kind` is the error category, one of `bkctl.errors.KINDS`, and `cause` says what is wrong.
     """
 
     kind: str
-    message: str
+    cause: str
+
+    @property
+    def message(self) -> str:
+        """The text for the user of a backup."""
+        return self.advising(QUORUM_ADVICE)
+
+    def advising(self, quorum_advice: str) -> str:
+        """Return the text for the user, with a command's own advice if a quorum is missing."""
+        return f"{self.cause}; {quorum_advice}" if self.kind == NOT_LEADER else self.cause
 
 
 class ClusterRegions(Struct, frozen=True):
@@ -97,8 +105,7 @@ def cluster_regions(
             minority.append(region_id)
             if not allow_minority:
                 refused[region_id] = Refusal(
-                    NOT_LEADER,
-                    f"{choice.lacking}: acknowledged writes may be missing; {QUORUM_ADVICE}",
+                    NOT_LEADER, f"{choice.lacking}: acknowledged writes may be missing"
                 )
     region_map = RegionMap.build(regions, "store")
     kept = {region.id for region in region_map.regions}

@@ -17,7 +17,7 @@ UNDO_MARK = "bkctl_undo"
 """The name of the absent row of mysql.tidb that each transaction of an undo locks."""
 
 
-class Version(Struct, frozen=True, gc=False):
+class Version(Struct, frozen=True, gc=False, array_like=True):
     """What one committed transaction did to a key.
 
     `value` is None for a delete. If `is_lock` is set, the transaction only locked the key, and
@@ -30,7 +30,7 @@ class Version(Struct, frozen=True, gc=False):
     is_lock: bool = False
 
 
-class KeyHistory(Struct, frozen=True, gc=False):
+class KeyHistory(Struct, frozen=True, gc=False, array_like=True):
     """A raw user key's value at the start of a time range, and its versions in it, oldest first.
 
     A row can have more versions than fit in memory, so `versions` can be read only once, and only

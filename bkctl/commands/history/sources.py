@@ -126,9 +126,7 @@ def _open_source(
         return read(sources, start_ts, end_ts)
     start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
     if sources.db:
-        from bkctl.history.sources.stores import store_history
-
-        return store_history(_store_request(sources, end_ts), start_ts, end_ts, notify)
+        return _store_history(sources, start_ts, end_ts)
     if sources.pd is not None:
         return _cluster_history(sources, start_ts, end_ts)
     raise UsageError(
@@ -167,6 +165,19 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
         backups = structs.replace(sources.backups, storage=None)
         return structs.replace(sources, db=sources.db if "db" in typed else None, backups=backups)
     return structs.replace(sources, db=None) if storage else sources
+
+
+@contextlib.contextmanager
+def _store_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+    from bkctl.history.sources.stores import store_history
+    from bkctl.source.dispatch.local_executor import backup_workers
+
+    request = _store_request(sources, end_ts)
+    with (
+        backup_workers(1) as executor,
+        store_history(request, executor, start_ts, end_ts, notify) as history,
+    ):
+        yield history
 
 
 def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest:

@@ -1,231 +1,297 @@
-"""Reads the history in the data directories of TiKV stores, whether stopped or running."""
+"""Reads the history in the data directories of TiKV stores, whether stopped or running.
+
+The source's workers scan the keys where the stores are, one portion at a time, and write only the
+changed keys to temporary files. A portion is read once it is complete, so the source can repeat
+any of its ranges from another snapshot or replica.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TypeVar
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from operator import attrgetter
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from bkctl.cluster.salvaged_stores import SalvagedStores
+from bkctl.cluster.stores import Stores
+from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
-from bkctl.errors import LowSpaceError, ShortageError, UsageError
+from bkctl.errors import BkctlError, KeyIsLockedError, UsageError
 from bkctl.history.model import KeyHistory, Schemas
-from bkctl.history.sources.cluster_locks import ClusterLocks
+from bkctl.history.sources.history_files import HistoryTask
+from bkctl.history.sources.portions import Portion, RecentPortions
 from bkctl.history.sources.safe_point import check_safe_point, hold_history
-from bkctl.history.sources.store_snapshots import StoreSnapshots
+from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
 from bkctl.history.sources.time_range import limit_end
-from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
-from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.mvcc.format.lock import BlockedError, BlockingLock
-from bkctl.mvcc.format.version_batch import decode_timestamps
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.process.events import Listener
+from bkctl.process.folders import PrivateFolder
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.restore.directory.manifest import RECORD_NAME
+from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, LOCKED, Timeout
+from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.gc_hold import GcHold
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.output import Output
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
+from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
-from bkctl.source.scan.renewal import STALLED, Renewals
-from bkctl.store.datadir.layout import is_in_use
+from bkctl.source.scan.renewal import have_released, require_gc_held
+from bkctl.source.stores import StoreSource, holding_gc, opened_stores
+from bkctl.source.worker.messages import BackupTask
+from bkctl.sst.write.writer import Compression
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tikv.pd import PdClient
 from bkctl.tikv.settled_tso import take_settled_tso
 
-_Item = TypeVar("_Item", bound=KeyHistory | tuple[bytes, bytes])
-_LOCK_PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
-"""The seconds to wait before each look at running stores that have a blocking lock."""
+_LOCK_SECONDS_WITHOUT_PD = 32.0
+
+
+class _Scans(Listener):
+    """Counts the scans of a portion, of which there are several if ranges were retried."""
+
+    count = 0
+
+    def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
+        self.count += 1
 
 
 class StoreHistory:
-    """The versions that TiKV stores have in the time range (`start_ts`, `end_ts`]."""
+    """The versions that TiKV stores have in the time range (`start_ts`, `end_ts`].
+
+    `has_pd` means that the cluster's PD has supplied the current time.
+    """
 
     is_net = False
 
     def __init__(
         self,
         request: SourceRequest,
-        pd: PdClient | None,
-        notify: Callable[[str], None],
-        *,
-        wants_all: bool,
+        context: RunContext,
+        output: Output,
+        start_ts: int,
+        end_ts: int | None,
     ) -> None:
-        """Open the stores. `wants_all` means that `end_ts` must be later than all their commits."""
-        self.start_ts, self.end_ts = request.scope.start_ts, request.scope.end_ts
+        """Open the stores. An `end_ts` of None includes all commits of stopped stores."""
+        settled = None if request.cluster is None else request.cluster.settled
+        self.has_pd, self.start_ts = settled is not None, start_ts
         self.notes: list[str] = []
-        self._request, self._pd, self._notify, self._wants_all = request, pd, notify, wants_all
-        self._locks = None if pd is None else ClusterLocks(pd, self.end_ts, notify)
-        self._stack = contextlib.ExitStack()
-        self._snapshots = self._take_snapshots()
+        self._request, self._context, self._output = request, context, output
+        self._now = parse_timestamp("now") if settled is None else settled.ts
+        self._wanted_end = end_ts
+        self._range: tuple[Scope, list[str]] | None = None
+        self._wants_all = self._is_stale = self._has_released = False
+        self._expected: list[KeyRange] = []
+        self._portions, self._stack = RecentPortions(), contextlib.ExitStack()
+        self._snapshots = self._open()
+        self.end_ts = self._snapshots.job.scope.end_ts
 
     def close(self) -> None:
-        """Release all store snapshots."""
+        """Release the store snapshots and the temporary files."""
+        self._portions.clear()
         self._stack.close()
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
-        read = partial(visible_pairs, ts=self.start_ts)
-        reader = SchemaReader(partial(self._read, read=read, skips_unchanged=False))
+        def pairs(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+            found = self._read(KeyRange(start, end), takes_all=True)
+            return ((each.key, each.before or b"") for each in found)
+
+        reader = SchemaReader(pairs)
         return reader.databases, reader.all_tables(needed, keep_unreadable=True)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        work_dir = self._request.source.work_dir
-        read = partial(key_histories, start_ts=self.start_ts, end_ts=self.end_ts, work_dir=work_dir)
-        return self._read(start, end, read, skips_unchanged=True)
+        return self._read(KeyRange(start, end), takes_all=False)
 
-    def _take_snapshots(self) -> StoreSnapshots:
-        snapshots = StoreSnapshots(self._request, self._notify)
-        try:
-            self._check(snapshots)
-        except BaseException:
-            snapshots.close()
-            raise
-        self._stack.callback(snapshots.close)
+    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        self._expected = [KeyRange(*each) for each in sorted(ranges) if each[1]]
+
+    def _read(self, keys: KeyRange, *, takes_all: bool) -> Iterator[KeyHistory]:
+        return chain.from_iterable(self._batches(keys, takes_all=takes_all))
+
+    def _batches(self, keys: KeyRange, *, takes_all: bool) -> Iterator[Iterable[KeyHistory]]:
+        for _, missing in self._snapshots.missing(KeySet((keys,))):
+            raise missing
+        while not keys.end_key or keys.start_key < keys.end_key:
+            portion = self._portions.find(keys.start_key, takes_all=takes_all)
+            portion = portion or self._scan(keys, takes_all=takes_all)
+            part = portion.keys.within(keys).ranges[0]
+            if error := portion.error_in(part):
+                self._portions.clear()
+                raise error
+            yield from portion.read(part)
+            if not part.end_key:
+                return
+            keys = KeyRange(part.end_key, keys.end_key)
+
+    def _scan(self, keys: KeyRange, *, takes_all: bool) -> Portion:
+        """Scan a portion that starts with `keys`, and continues with the tables expected next."""
+        if not self._is_stale and have_released(self._snapshots.job.stores):
+            self._is_stale = self._has_released = True
+        if self._is_stale:
+            self._snapshots = self._open()
+        snapshots, expected = self._snapshots, self._expected
+        place = bisect_left(expected, keys.end_key, key=attrgetter("end_key"))
+        is_expected = place < len(expected) and expected[place].end_key == keys.end_key
+        wanted = [keys, *expected[place + 1 :]] if is_expected and not takes_all else [keys]
+        taken, ranges = snapshots.first_portion(wanted, takes_all=takes_all)
+        errors, result, scans = list(snapshots.missing(taken)), RunResult(), _Scans()
+        if ranges:
+            result = snapshots.scan(ranges, self._output, replace(self._context, listener=scans))
+        errors += ((raw_keys(each.backup_range), _error_for(each)) for each in result.failures)
+        portion = Portion(taken, self._output, result.files, errors, takes_all=takes_all)
+        if self._wants_all and result.newest_ts > self.end_ts:
+            raise UsageError(
+                f"the stores have a commit at {format_ts(result.newest_ts)}, which is ahead of "
+                "this machine's clock. Correct the clock, or specify --end-ts"
+            )
+        self._note(*result.repairs)
+        if scans.count > 1 or result.has_losses:
+            self._after_retries(result)
+        self._portions.add(portion)
+        return portion
+
+    def _after_retries(self, result: RunResult) -> None:
+        """Give up the snapshots if later portions would need the same retries."""
+        snapshots, hold = self._snapshots, self._request.gc_hold
+        self._is_stale = result.has_losses or (snapshots.is_live and not result.repairs)
+        is_salvaged = isinstance(snapshots.job.stores, SalvagedStores)
+        if result.repairs and not is_salvaged and can_repair(self._request, self._context.executor):
+            self._request, self._is_stale = replace(self._request, repairs=True), True
+        if snapshots.is_live and not (hold and hold.is_set):
+            # A retry checks GC only against `end_ts`. A later snapshot vouches for its start too.
+            self._snapshots = self._open()
+
+    def _open(self) -> StoreSnapshots:
+        """Take snapshots of the stores in place of any earlier ones."""
+        self._is_stale = True
+        self._stack.close()
+        opened = opened_stores(self._request, self._context, self._prepare)
+        snapshots = self._stack.enter_context(opened)
+        self._is_stale = False
         return snapshots
 
-    def _check(self, snapshots: StoreSnapshots) -> None:
-        """Raise UsageError unless the snapshots have the time range, and collect their notes."""
-        cluster_id, plan = snapshots.stores.ident.cluster_id, snapshots.plan
-        points = [self._request.gc_safe_point, stored_safe_point(snapshots.stores)]
-        if self._pd is not None:
-            if cluster_id and cluster_id != self._pd.cluster_id:
-                raise UsageError(
-                    f"--pd belongs to cluster {self._pd.cluster_id}, but the store belongs to "
-                    f"cluster {cluster_id}; specify the PD of the store's cluster"
-                )
-            points.append(self._pd.gc_safe_point())
-        safe_point = max((each for each in points if each is not None), default=None)
-        check_safe_point(safe_point, self.start_ts)
-        notes = [*plan.repairs, *plan.notes]
-        if safe_point is None:
-            notes.append(
-                "the stores record no GC safe point, so it is unknown whether GC has removed "
-                "changes; specify it with --gc-safe-point or --pd"
+    def _prepare(self, source: StoreSource) -> StoreSnapshots:
+        stores = source.stores
+        if stores.ident.api_version != API_V1:
+            raise UsageError(
+                f"{stores.path}: cannot read changes from a store with API "
+                f"{API_NAMES[stores.ident.api_version]}; only API V1 is supported, so read the "
+                "data with bkctl export or bkctl scan instead"
             )
-        notes += (
-            f"{each.path} was restored from a backup, so it has no history from before that backup"
-            for each in snapshots.stores.sources
-            if (each.path / RECORD_NAME).exists()
-        )
-        if plan.minority:
-            notes.append(
+        if self._output.cipher is None and any(each.is_encrypted for each in stores.sources):
+            self._output = replace(self._output, cipher=random_cipher())
+        is_live = any(each.is_live for each in stores.sources)
+        self._range = self._range or self._time_range(is_live=is_live)
+        scope, notes = self._range
+        seconds = DEFAULT_LOCK_WAIT_SECONDS if self.has_pd else _LOCK_SECONDS_WITHOUT_PD
+        timeout = Timeout(seconds) if is_live else None
+        source.request = replace(source.request, scope=scope, wait_locks=timeout)
+        self._check_gc(stores)
+        snapshots = StoreSnapshots(source, scope)
+        if self._has_released:
+            require_gc_held(snapshots.job, source.stores, is_claimed=False)
+        self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
+        for each in source.stores.sources:
+            if not each.place and (each.path / RECORD_NAME).exists():
+                self._note(
+                    f"{each.path} was restored from a backup, so it has no history from before "
+                    "that backup"
+                )
+        if snapshots.plan.minority:
+            self._note(
                 "some Regions have no Raft quorum (a majority of voters), so acknowledged writes "
                 "may be missing"
             )
-        self.notes += [each for each in notes if each not in self.notes]
+        self._note(*notes)
+        return snapshots
 
-    def _read(
-        self,
-        start: bytes,
-        end: bytes,
-        read: Callable[[Records], Iterator[_Item]],
-        *,
-        skips_unchanged: bool,
-    ) -> Iterator[_Item]:
-        """Yield the results of `read` for each part of a key range, waiting for blocking locks.
+    def _time_range(self, *, is_live: bool) -> tuple[Scope, list[str]]:
+        """Return the time range that the stores can show, with notes on how it may fall short."""
+        end_ts, notes = self._wanted_end, list[str]()
+        self._wants_all = end_ts is None and not is_live
+        if is_live or end_ts is None:
+            end_ts, notes = limit_end(self.start_ts, end_ts, self._now)
+        elif is_in_future(end_ts, time.time()):
+            # Stopped stores get no further commits, and their clock may have been ahead.
+            notes.append(
+                f"{format_ts(end_ts)} is in the future; the changes end at the stores' last commit"
+            )
+        if is_live and not self.has_pd and self._now - end_ts < IN_FLIGHT:
+            notes.append("without --pd, the last commits of a running cluster may be missing")
+        return Scope(end_ts, self.start_ts), notes
 
-        If the snapshots release their files, new ones are read from the key after the last result.
-        """
-        pauses, stopped_at = iter(_LOCK_PAUSES), start
-        renewals = Renewals(self._notify, has_plain_keys=False)
-        while True:
-            snapshots = self._snapshots
-            snapshots.readers += 1
-            item: _Item | None = None
-            try:
-                keys = KeyRange(start, end)
-                for brange in snapshots.ranges(keys, skips_unchanged=skips_unchanged):
-                    start, item = brange.raw_start_key, None
-                    scan = snapshots.scan(brange, self._locks.bypassed if self._locks else set())
-                    for item in read(Records(self._watched(scan.reads()), scan.long_values.fetch)):
-                        yield item
-                    pauses = iter(_LOCK_PAUSES)
-                return
-            except BlockedError as e:
-                if not self._get_past(e.lock, snapshots, KeyRange(start, end), pauses):
-                    raise
-            except LowSpaceError as e:
-                if item is not None:
-                    start = (item.key if isinstance(item, KeyHistory) else item[0]) + b"\0"
-                if end and start >= end:
-                    return
-                if not renewals.begin(str(e), has_progressed=start > stopped_at):
-                    raise ShortageError(f"{e}; {STALLED}") from None
-                stopped_at = start
-                if snapshots is self._snapshots:
-                    self._renew(e)
-            finally:
-                snapshots.readers -= 1
-                if snapshots is not self._snapshots and not snapshots.readers:
-                    snapshots.close()
-
-    def _renew(self, released: LowSpaceError) -> None:
-        """Replace the snapshots; raise ShortageError if the new ones may lack versions."""
-        self._snapshots = self._take_snapshots()
-        if self._pd is None and stored_safe_point(self._snapshots.stores) is None:
-            raise ShortageError(
-                f"{released}; bkctl cannot continue from a new snapshot, because nothing holds "
-                "back GC; use --pd to hold it"
+    def _check_gc(self, stores: Stores) -> None:
+        """Raise GcPassedError if the snapshots may lack versions of the time range."""
+        hold, points = (
+            self._request.gc_hold,
+            (self._request.gc_safe_point, stored_safe_point(stores)),
+        )
+        safe_point = max((each for each in points if each is not None), default=None)
+        check_safe_point(safe_point, self.start_ts)
+        if hold is not None:
+            hold_history(hold, stores.ident.cluster_id, self.start_ts)
+        if safe_point is None and not (hold and hold.is_set):
+            self._note(
+                "the stores record no GC safe point, so it is unknown whether GC has removed "
+                "changes; specify it with --gc-safe-point or --pd"
             )
 
-    def _get_past(
-        self, lock: BlockingLock, snapshots: StoreSnapshots, keys: KeyRange, pauses: Iterator[float]
-    ) -> bool:
-        """Prepare to read `keys` again despite a lock in `snapshots`; return False if it stays."""
-        if not snapshots.is_live:
-            return False
-        if self._locks is not None:
-            self._locks.clear(keys.start_key, keys.end_key)
-            if lock.start_ts in self._locks.bypassed:
-                return True  # The transaction commits later, so the same snapshots will do.
-        if not snapshots.wait_for_change(lock, pauses):
-            return False
-        self._snapshots = self._take_snapshots()
-        return True
+    def _note(self, *notes: str) -> None:
+        self.notes += [each for each in dict.fromkeys(notes) if each not in self.notes]
 
-    def _watched(self, writes: Iterator[Batch]) -> Iterator[Batch]:
-        """Yield `writes`; raise UsageError if a wrong clock would hide some of their commits."""
-        for keys, values in writes:
-            newest = int(decode_timestamps(keys).max()) if self._wants_all else 0
-            if self.end_ts < newest < MAX_TS:
-                raise UsageError(
-                    f"the stores have a commit at {format_ts(newest)}, which is ahead of this "
-                    "machine's clock. Correct the clock, or specify --end-ts"
-                )
-            yield keys, values
+
+def _error_for(failure: RangeFailure) -> BkctlError:
+    if failure.kind != LOCKED:
+        return unreadable(KeySet((raw_keys(failure.backup_range),)), failure.message, failure.kind)
+    if (lock := failure.lock) is None or not failure.is_held:
+        return KeyIsLockedError(failure.message)
+    return KeyIsLockedError(
+        f"key is locked: key {lock.key.hex().upper()}, start_ts {lock.start_ts}; a running "
+        "transaction blocks its range. Try again later, or specify an --end-ts below start_ts"
+    )
+
+
+def _history_task(task: BackupTask) -> BackupTask:
+    return HistoryTask(**asdict(replace(task, writes_checkpoints=False)))
 
 
 @contextlib.contextmanager
 def store_history(
-    request: SourceRequest, start_ts: int, end_ts: int | None, notify: Callable[[str], None]
+    request: SourceRequest,
+    executor: Executor,
+    start_ts: int,
+    end_ts: int | None,
+    notify: Callable[[str], None],
 ) -> Iterator[StoreHistory]:
     """Yield the history in the stores of `request`, whose scope is ignored.
 
     An `end_ts` of None means now, which includes all commits of stopped stores. Raise GcPassedError
     if GC has passed `start_ts`.
     """
-    is_live = any(is_in_use(each.path) for each in (request.source, *request.others))
-    cluster, settled, pd = request.cluster, None, None
-    if cluster is not None:
+    if (cluster := request.cluster) is not None:
         settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=end_ts or start_ts)
-    now = parse_timestamp("now") if settled is None else settled.ts
-    if is_live or end_ts is None:
-        limit, notes = limit_end(start_ts, end_ts, now)
-    else:
-        # Stopped stores get no further commits, and their clock may have been ahead of this one.
-        limit, notes = end_ts, []
-        if is_in_future(end_ts, time.time()):
-            notes.append(
-                f"{format_ts(end_ts)} is in the future; the changes end at the stores' last commit"
+        cluster = None if settled is None else replace(cluster, settled=settled)
+    request = replace(
+        request,
+        scope=Scope(start_ts),
+        cluster=cluster,
+        gc_hold=None if cluster is None else GcHold(cluster, 0, notify),
+        resolve_locks=True,
+    )
+    context = RunContext(executor, Listener(), lambda: False, notify)
+    with holding_gc(request), PrivateFolder("bkctl-history-", request.source.work_dir) as folder:
+        spec = StorageSpec("local", path=str(folder / "files"))
+        with open_storage(spec) as storage:
+            output = Output(
+                storage, spec, "changes", compression=Compression("lz4"), specify=_history_task
             )
-    if is_live and settled is None and now - limit < IN_FLIGHT:
-        notes.append("without --pd, the last commits of a running cluster may be missing")
-    with contextlib.ExitStack() as stack:
-        if cluster is not None and settled is not None:
-            pd = stack.enter_context(PdClient(cluster.pd, cluster.tls))
-            hold_history(stack.enter_context(GcHold(cluster, 0, notify)), 0, start_ts)
-        request = replace(request, scope=Scope(limit, start_ts), cluster=cluster if pd else None)
-        history = StoreHistory(request, pd, notify, wants_all=end_ts is None and not is_live)
-        stack.callback(history.close)
-        history.notes += notes
-        yield history
+            history = StoreHistory(request, context, output, start_ts, end_ts)
+            with contextlib.closing(history):
+                yield history

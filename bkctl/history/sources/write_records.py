@@ -62,6 +62,16 @@ def key_histories(
     Raise CorruptionError if a record is corrupt or a value is missing, and StorageError if the
     versions of a hot key do not fit into `work_dir`.
     """
+    return chain.from_iterable(history_batches(records, start_ts, end_ts, work_dir))
+
+
+def history_batches(
+    records: Records, start_ts: int, end_ts: int, work_dir: Path | None = None
+) -> Iterator[list[KeyHistory]]:
+    """Yield the results of `key_histories` in batches of a few MiB, which are never empty.
+
+    A hot key has a batch of its own, and is the only kind whose versions are not a list.
+    """
     pieces = _regrouped(_selected(records.writes, start_ts, end_ts))
     for hot_key, group in groupby(pieces, itemgetter(0)):
         batches = (batch for _, batch in group)
@@ -69,9 +79,9 @@ def key_histories(
             versions = _oldest_first(hot_key, batches, records, work_dir)
             oldest, raw_key = next(versions), decode_data_key(hot_key)
             if oldest.commit_ts > start_ts:
-                yield KeyHistory(raw_key, None, chain([oldest], versions))
+                yield [KeyHistory(raw_key, None, chain([oldest], versions))]
             else:
-                yield KeyHistory(raw_key, oldest.value, versions)
+                yield [KeyHistory(raw_key, oldest.value, versions)]
         else:
             for keys, values in batches:
                 yield from _histories(keys, values, records, start_ts)
@@ -196,7 +206,7 @@ def _oldest_first(
 
 def _histories(
     keys: ByteStrings, stored: ByteStrings, source: Records, start_ts: int
-) -> Iterator[KeyHistory]:
+) -> Iterator[list[KeyHistory]]:
     """Yield the histories of whole keys from their selected records."""
     read, records = VersionKeys.read(keys, b""), _parse(keys, stored)
     starts = records.start_ts(np.arange(len(keys)))
@@ -209,7 +219,7 @@ def _histories(
     bounds = np.append(np.flatnonzero(read.is_new), len(keys))
     is_version = read.commit_ts > np.uint64(start_ts)
 
-    def completed(first: int, stop: int) -> Iterator[KeyHistory]:
+    def completed(first: int, stop: int) -> list[KeyHistory]:
         """Return the histories of the keys with these numbers, and release their values."""
         low, high = bounds[first], bounds[stop]
         # Versions are stored newest first, so reverse all of them, and slice from the end.
@@ -223,7 +233,7 @@ def _histories(
         before = np.where(is_version[oldest], np.array(None), values[oldest]).tolist()
         values[low:high] = None
         raw_keys = decode_raw_keys(keys.take(oldest)).tolist()
-        return map(KeyHistory, raw_keys, before, map(versions.__getitem__, slices))
+        return list(map(KeyHistory, raw_keys, before, map(versions.__getitem__, slices)))
 
     # The default CF is ordered by start_ts, and pessimistic transactions commit in another order.
     long_rows = np.flatnonzero(is_put & ~is_short)
@@ -233,9 +243,9 @@ def _histories(
         values[long_rows[fetched : fetched + len(chunk)]] = _objects(chunk)
         fetched += len(chunk)
         if fetched < len(long_rows) and (ready := int(key_numbers[long_rows[fetched]])) > done:
-            yield from completed(done, ready)
+            yield completed(done, ready)
             done = ready
-    yield from completed(done, len(bounds) - 1)
+    yield completed(done, len(bounds) - 1)
 
 
 def _objects(strings: ByteStrings) -> np.typing.NDArray[np.object_]:

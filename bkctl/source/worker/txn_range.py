@@ -23,6 +23,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.source.worker import raw_range as raw_ranges
+from bkctl.source.worker.all_versions import AllVersionsTask
 from bkctl.source.worker.file_rotation import RangeFiles
 from bkctl.source.worker.messages import BackupTask, RangeOutput
 from bkctl.source.worker.uploader import PendingFile, Saver
@@ -120,6 +121,13 @@ class Ranges:
             pending, newest_ts = raw_ranges.backup_raw(
                 task, brange, database, saver, advance, self._open_base().records
             )
+            self.newest_ts = max(self.newest_ts, newest_ts)
+            return pending
+        if isinstance(task, AllVersionsTask):
+            bounds, number = (brange.data_start_key, brange.data_end_key), self._numbers[place]
+            whole = EntryScanner(database, *bounds, 0, task.end_ts)
+            whole.check_locks(decider, bypass)
+            pending, newest_ts = task.write_versions(number, brange, whole, saver, advance)
             self.newest_ts = max(self.newest_ts, newest_ts)
             return pending
         if place >= self._stop:

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 
 import pytest
 
 from bkctl.commands.history.sources import HistorySources, open_history
-from bkctl.errors import GcPassedError, KeyIsLockedError, RangesFailedError, UsageError
+from bkctl.errors import (
+    CorruptionError,
+    GcPassedError,
+    KeyIsLockedError,
+    RangesFailedError,
+    UsageError,
+)
 from bkctl.history.model import KeyHistory, Version
-from bkctl.history.sources import stores
-from bkctl.history.sources.store_snapshots import StoreSnapshots
+from bkctl.history.sources import history_files, portions, store_snapshots, stores, write_records
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
+from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
+
+pytestmark = pytest.mark.usefixtures("one_process")
 
 LONG = b"x" * 300
 
@@ -61,16 +72,73 @@ def test_a_running_store_is_read_again_from_the_locked_range(
         put(store, b"a", b"1", 10)
         put(store, b"c", b"2", 20)
         store.set_regions([(2, b"", b"", 5)])
-    monkeypatch.setattr(StoreSnapshots, "is_live", True)
-    monkeypatch.setattr(stores, "_LOCK_PAUSES", (0,))
+    always = property(lambda _: True, lambda _, value: None)
+    monkeypatch.setattr(Source, "is_live", always, raising=False)
+    monkeypatch.setattr(stores, "_LOCK_SECONDS_WITHOUT_PD", 0.01)
     with open_history(sources(tmp_path / "store"), 5, 100) as history:
-        with monkeypatch.context() as patch:
-            patch.delattr(StoreSnapshots, "__init__")  # An unchanged store is not opened again.
-            with pytest.raises(KeyIsLockedError):
-                list(history.changed(b"", b""))
+        with pytest.raises(KeyIsLockedError):
+            list(history.changed(b"", b""))
         (tmp_path / "store").rename(tmp_path / "earlier")
         (tmp_path / "later").rename(tmp_path / "store")
         assert [each.key for each in history.changed(b"", b"")] == [b"a", b"c"]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_key_range_has_the_versions_of_a_model(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_snapshots, "_PORTION_RANGES", 2 + seed)
+    monkeypatch.setattr(portions, "_KEPT_PORTIONS", 1 + seed)
+    monkeypatch.setattr(history_files, "_CHUNK_BYTES", 400)
+    monkeypatch.setattr(write_records, "MOST_VERSIONS", 3)
+    rng, keys = random.Random(seed), [b"k%02d" % number for number in range(40)]
+    model: dict[bytes, list[Version]] = {key: [] for key in keys}
+    with TikvStore(tmp_path / "store") as store:
+        for ts in range(10, 410, 2):
+            key, value = rng.choice(keys), rng.choice((b"", LONG)) + b"%d" % ts
+            put(store, key, value, ts)
+            model[key].append(Version(ts + 1, ts, value))
+        cuts = [b"", *sorted(rng.sample(keys, 6)), b""]
+        store.set_regions([(2 + 2 * n, cuts[n], cuts[n + 1], 5) for n in range(7)])
+
+    def expected(start: bytes, end: bytes) -> list[KeyHistory]:
+        found = []
+        for key in (key for key in keys if start <= key < end):
+            older = [each.value for each in model[key] if each.commit_ts <= 100]
+            if versions := [each for each in model[key] if 100 < each.commit_ts <= 380]:
+                found.append(KeyHistory(key, older[-1] if older else None, versions))
+        return found
+
+    with open_history(sources(tmp_path / "store"), 100, 380) as history:
+        tables = [(keys[n], keys[n + 3]) for n in range(0, 36, 4)]
+        history.expect(tables)
+        outer = history.changed(b"", b"")
+        first = next(outer).key
+        for start, end in (*tables, *(sorted(rng.sample(keys, 2)) for _ in range(10))):
+            found = history.changed(start, end)
+            listed = [KeyHistory(each.key, each.before, list(each.versions)) for each in found]
+            assert listed == expected(start, end)
+        assert [first, *(each.key for each in outer)] == [e.key for e in expected(b"", b"z")]
+
+
+@pytest.mark.thorough
+def test_corrupt_blocks_are_read_from_other_replicas_even_for_old_values(tmp_path: Path) -> None:
+    deletes = {("write", versioned_key(key, 40)): b"D\x1e" for key in KEYS}
+    first, second, third = make_stores(tmp_path, deletes, deletes, deletes)
+    corrupt(first, "write", KEYS[3])
+    corrupt(second, "default", KEYS[3])
+    all_stores = sources(tmp_path / "stores/*")
+    with open_history(all_stores, 25, END_TS) as history:
+        assert {each.key: each.before for each in history.changed(b"", b"")} == ROWS
+        assert str(first) in " ".join(history.notes)
+    corrupt(third, "default", KEYS[3])
+    with open_history(all_stores, 25, END_TS) as history, pytest.raises(CorruptionError):
+        list(history.changed(b"", b""))
+    with (
+        open_history(sources(third), 25, END_TS) as history,
+        pytest.raises(RangesFailedError, match="read a running cluster with only --pd"),
+    ):
+        list(history.changed(b"", b""))
 
 
 def test_schemas_are_those_at_the_start_and_gc_is_refused(tmp_path: Path) -> None:
