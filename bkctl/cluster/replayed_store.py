@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from bkctl.cluster.raft_apply.log_position import LOST_WAL
 from bkctl.cluster.raft_apply.replayer import RaftReplayer, data_dir_of
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
@@ -72,6 +73,14 @@ class RaftSource(Source):
         self.replica_statuses = self._raft.replica_statuses
         if self._raft.place is None and not (self.is_log_ignored or self.replica_statuses):
             self._refuse_missing_log()
+        # A running store can compact its log between the snapshots of the KV store and of the log.
+        if not self.is_live and any(
+            each.needs_compacted and not each.trouble for each in self.replica_statuses
+        ):
+            self.damage.repairs.append(
+                f"{self.path}: {LOST_WAL}, and TiKV would refuse to start; the missing writes "
+                "were restored from compacted entries that are still on disk"
+            )
 
     def __enter__(self) -> RaftSource:
         return self

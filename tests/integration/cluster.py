@@ -84,9 +84,7 @@ class Cluster:
 
     def start(self, *, tidb: bool = True) -> None:
         """Start the servers that are not running, and wait until they answer."""
-        if "pd" not in self._processes:
-            self._spawn("pd", "pd-server", self._pd_config())
-            self.wait_for("PD's leader", lambda: self.ask_pd("leader"))
+        self.start_pd()
         for name in self.store_names:
             if name not in self._processes:
                 self._spawn(name, "tikv-server", self._tikv_config(name))
@@ -97,6 +95,20 @@ class Cluster:
             self._spawn("tidb", "tidb-server", self._tidb_config())
         if tidb:
             self.wait_for("TiDB", self._answers_sql)
+
+    def start_pd(self) -> None:
+        """Start PD if it is not running, and wait until it has a leader."""
+        if "pd" not in self._processes:
+            self._spawn("pd", "pd-server", self._pd_config())
+            self.wait_for("PD's leader", lambda: self.ask_pd("leader"))
+
+    def replace_store(self, old: str, new: str) -> None:
+        """Have `start` start an empty store at a new address instead of a stopped one."""
+        self.store_names[self.store_names.index(old)] = new
+        self.stores = [self.home / name for name in self.store_names]
+        for ports in (self._ports, self._second_ports):
+            taken = {*self._ports.values(), *self._second_ports.values()}
+            ports[new] = next(port for port in iter(free_port, None) if port not in taken)
 
     def kill(self, names: Iterable[str] | None = None, how: int = signal.SIGKILL) -> None:
         """Signal the servers (all by default) at the same moment, and wait until they exit."""

@@ -50,6 +50,7 @@ class ApplyProgress(Struct):
     - `through`: a timestamp such that the entries left unapplied write only later versions. It is
       0 if unknown, and None if those entries contain no writes.
     - `unapplied_id`: the highest Region, peer or store ID that those entries add, or 0.
+    - `needs_compacted`: whether a rescue uses entries that TiKV has discarded.
     """
 
     replica: Replica
@@ -60,6 +61,7 @@ class ApplyProgress(Struct):
     agreed: int = 0
     through: int | None = None
     unapplied_id: int = 0
+    needs_compacted: bool = False
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
         """Advance the replica's applied index to this Raft entry, and count the entry and its

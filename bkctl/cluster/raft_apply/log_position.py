@@ -14,6 +14,13 @@ from bkctl.cluster.raft_log.log import RaftLog
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 
+# TiKV syncs the WAL before it compacts the Raft log, so no crash loses the compacted writes.
+LOST_WAL = (
+    "the KV store lacks writes that the Raft log has already compacted, so its newest "
+    "write-ahead log (WAL) is probably missing or truncated"
+)
+_INCONSISTENT = "the KV store and the Raft log are inconsistent"
+
 
 class LogPosition(Struct, frozen=True):
     """The Raft indexes and terms that show how far one replica's log is written and applied.
@@ -66,15 +73,17 @@ def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
         raise _inconsistency_error(region_id, f"commit index {commit} > last index {last_index}")
     if hard_state.term < apply_state.commit_term:
         raise _inconsistency_error(region_id, "term of raft state < commit term of apply state")
+    applied = replica.applied
+    is_outrun = applied < last_index and applied < (log.first_index(region_id) or last_index)
+    cause = LOST_WAL if is_outrun else _INCONSISTENT
     last_term = _term_at(log, region_id, last_index, apply_state)
     if last_term is None:
         raise _inconsistency_error(
-            region_id, f"the last Raft log entry at {last_index} doesn't exist"
+            region_id, f"the last Raft log entry at {last_index} doesn't exist", cause
         )
-    applied = replica.applied
     if applied <= last_index and _term_at(log, region_id, applied, apply_state) is None:
         raise _inconsistency_error(
-            region_id, f"the Raft log entry at apply index {applied} doesn't exist"
+            region_id, f"the Raft log entry at apply index {applied} doesn't exist", cause
         )
     return LogPosition(applied, commit, last_index, last_term, hard_state.term)
 
@@ -94,9 +103,10 @@ def _term_at(
     return log.term_of(region_id, index)
 
 
-def _inconsistency_error(region_id: int, index_mismatch: str) -> CorruptionError:
+def _inconsistency_error(
+    region_id: int, index_mismatch: str, cause: str = _INCONSISTENT
+) -> CorruptionError:
     return CorruptionError(
-        f"[region {region_id}] {index_mismatch}, may lose data: the KV store and the Raft log are "
-        "inconsistent (TiKV would refuse to start); back up another replica, or read only the KV "
-        "store with --raft-log ignore"
+        f"[region {region_id}] {index_mismatch}, may lose data: {cause} (TiKV would refuse to "
+        "start); back up another replica, or save what is left with --skip-damaged"
     )

@@ -59,6 +59,7 @@ class ReplicaStatus(Struct, frozen=True):
     - `through` is the TSO up to which the unapplied entries contain no writes. It is 0 if unknown,
       and None if they contain no writes at all.
     - `unapplied_id` is the highest Region, peer or store ID that those entries add, or 0.
+    - `needs_compacted` is whether a rescue has used entries that TiKV has discarded.
     """
 
     region_id: Count
@@ -84,6 +85,7 @@ class ReplicaStatus(Struct, frozen=True):
     merge_target: tuple[Count, Count] | None = None
     through: Count | None = None
     unapplied_id: Count = 0
+    needs_compacted: bool = False
 
     @property
     def above(self) -> int:
@@ -139,6 +141,7 @@ def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
         merge_target=_merge_target(replica),
         through=progress.through,
         unapplied_id=progress.unapplied_id,
+        needs_compacted=progress.needs_compacted,
     )
 
 

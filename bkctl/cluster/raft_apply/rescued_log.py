@@ -26,7 +26,10 @@ class LogDoubts:
         """Compare the store's own Raft log with the `replicas` in its KV store."""
         self._damage, self._complete = salvaged.damage, salvaged.complete
         self._inconsistent: dict[int, str] = {}
+        self._outrun: set[int] = set()
         for replica in replicas:
+            if _is_outrun(salvaged.log, replica):
+                self._outrun.add(replica.region.id)
             if not self.reason(replica.region.id) and _is_behind(salvaged.log, replica):
                 # Raft Engine has one sequence of files, so any Region may have lost entries.
                 self._complete = frozenset()
@@ -68,9 +71,20 @@ class LogDoubts:
 
     def mark(self, progress: ApplyProgress) -> None:
         """Set the error of a replica whose log may be incomplete."""
+        progress.needs_compacted = progress.replica.region.id in self._outrun
         reason = self.reason(progress.replica.region.id)
         if reason and progress.trouble is None and progress.replica.has_log:
             progress.trouble = CorruptionError(f"{reason}; {_CONSEQUENCE}")
+
+
+def _is_outrun(log: RaftLog, replica: Replica) -> bool:
+    """Return whether TiKV has compacted the entry at which a replica would have to continue."""
+    is_known = replica.applied == replica.apply_state.truncated_state.index
+    return (
+        replica.has_log
+        and not replica.lacks_data
+        and log.is_compacted(replica.region.id, replica.applied + is_known)
+    )
 
 
 def _is_behind(log: RaftLog, replica: Replica) -> bool:

@@ -6,7 +6,6 @@ are flushed to SST files at the end. Importing this module loads RocksDB.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -182,10 +181,7 @@ class RocksKv:
         text = " ".join(str(error).split()).replace(str(self._db_dir), str(self._source))
         if failure := rocksdb_host_failure(text, self._source, self._db_dir):
             return failure
-        return CorruptionError(
-            f"{self._source}: the WAL or the Raft log cannot be applied: {text}; to see what can "
-            f"be saved, run bkctl doctor --db {shlex.quote(str(self._source))}"
-        )
+        return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
 
 
 def _options(*, is_direct: bool = False) -> Options:

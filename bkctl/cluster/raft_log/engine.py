@@ -83,6 +83,10 @@ class RaftEngineLog(RaftLog):
             return applied.term
         return super().term_of(region_id, index)
 
+    def is_compacted(self, region_id: int, index: int) -> bool:
+        table = self._tables.get(region_id)
+        return table is not None and table.first <= index < table.compacted
+
     def _stored(self, region_id: int) -> tuple[int, int] | None:
         table = self._tables.get(region_id)
         return None if table is None else (table.first, table.end - 1)

@@ -71,6 +71,10 @@ class RaftLog(ABC):
     def _entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
         """Yield the entries in `[low, high)`, a non-empty range that the log holds."""
 
+    def is_compacted(self, region_id: int, index: int) -> bool:
+        """Return whether TiKV has discarded an entry that this log has kept for a rescue."""
+        return False
+
     def first_index(self, region_id: int) -> int | None:
         """Return the index of a Region's first entry, or None if it has no entries."""
         held = self._held(region_id)

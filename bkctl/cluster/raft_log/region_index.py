@@ -83,6 +83,11 @@ class RegionTable:
         del self.starts[: self._gone], self.places[: self._gone]
         self._gone = 0
 
+    @property
+    def compacted(self) -> int:
+        """The index below which TiKV has discarded entries, even if they are kept here."""
+        return self._compacted
+
     def is_empty(self) -> bool:
         """Return whether the Region has neither entries nor values."""
         return self.first == self.end and self.raft_state is None and not self._values

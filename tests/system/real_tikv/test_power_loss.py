@@ -77,6 +77,18 @@ def test_a_store_with_writes_missing_from_both_logs_is_refused_as_by_tikv(tmp_pa
     assert not list(tmp_path.rglob("backupmeta"))
 
 
+def test_the_doctor_names_a_missing_newest_wal_as_the_cause(tmp_path: Path) -> None:
+    (store,) = unpack("one", tmp_path)
+    kv_log(store).unlink()
+    cause = "newest write-ahead log (WAL) is probably missing"
+    assert cause in back_up(store, "one")[2]
+    found = bkctl("doctor", "--db", store, "--json").document
+    (checked,) = found["stores"]
+    assert (checked["state"], found["expected_exit_code"]) == ("damaged", 0)
+    assert cause in checked["repairs"][0]
+    assert not found["notes"]
+
+
 @pytest.mark.parametrize(("name", "number"), STORES)
 def test_random_truncation_loses_nothing_that_the_raft_log_has(
     tmp_path: Path, name: str, number: int
