@@ -90,7 +90,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
             )
 
 
-def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
+def check_salvage(request: BackupRequest, *, is_part: bool) -> None:
     """Raise UsageError if `--skip-damaged` is combined with an option that it does not support."""
     if not request.source.salvages:
         return
@@ -98,8 +98,7 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
     for conflicting_option, is_asked in (
         ("an incremental backup, which must contain every change", scope.kind == "incr"),
         ("an incremental backup, which must contain every change", request.incremental),
-        ("--filter", request.tables is not None),
-        ("--executor or --part", not is_local),
+        ("--part", is_part),
     ):
         if is_asked:
             raise UsageError(

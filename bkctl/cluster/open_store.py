@@ -67,12 +67,6 @@ class OpenStore(Protocol):
         The caller can open that directory to read the store as if those SST files did not exist.
         """
 
-    def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Write a temporary file that worker processes can read, and return its path.
-
-        The file is deleted together with the store snapshot.
-        """
-
     def has_region_records(self) -> bool:
         """Return whether the store has any Region record."""
 

@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import permutations
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Election, check_idents
@@ -29,13 +30,19 @@ from bkctl.store.open_store import SourceOptions
 
 Check = Callable[[RaftSource], None]
 """Raises CorruptionError if an open store must not be read."""
+_T = TypeVar("_T")
+Inspection = Callable[[RaftSource, Callable[[], bool]], _T]
+"""Examines an open store on its own machine, until the second argument returns true.
+
+The function and its result must be picklable.
+"""
 _UNREADABLE = (CorruptionError, SourceError)
 
 
 class LeftOut(Struct, frozen=True):
     """A store that cannot be opened, with the error message.
 
-    `is_denied` says that the cause is a missing permission, and not damage.
+    `is_denied` says that the cause is a missing permission or the store's host, and not damage.
     """
 
     path: Path
@@ -44,15 +51,15 @@ class LeftOut(Struct, frozen=True):
 
 
 class SalvagedStores(Stores):
-    """Local stores that were opened in salvage mode.
+    """Stores that were opened in salvage mode.
 
-    `own` lists the same stores as `sources`. The first `elected` of them took part in replica
-    selection, and the others are the last resort, the most recently written first. `left_out` are
-    the stores that cannot be opened.
+    The first `elected` of `sources` took part in replica selection, and the others are the last
+    resort, the most recently written first. `own` lists those on this machine. `left_out` are the
+    stores that cannot be opened.
     """
 
     def __init__(
-        self, chosen: Stores, last_resort: Sequence[RaftSource], left_out: Sequence[LeftOut]
+        self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
     ) -> None:
         """Combine the stores among which replicas were selected with the other stores."""
         super().__init__(
@@ -62,6 +69,20 @@ class SalvagedStores(Stores):
         self.elected = len(chosen.sources)
         self.left_out = tuple(left_out)
         self.regions = chosen.regions
+
+    @property
+    def paths(self) -> list[Path]:
+        """The directory of each open store, as the user knows it."""
+        return [each.options.path for each in self.own]
+
+    @property
+    def prefixes(self) -> list[str]:
+        """For each open store, the start of a message about its files, which names its machine."""
+        return [""] * len(self.sources)
+
+    def inspect(self, inspection: Inspection[_T], is_cancelled: Callable[[], bool]) -> list[_T]:
+        """Return the result of `inspection` for each open store."""
+        return [inspection(each, is_cancelled) for each in self.own]
 
     @property
     def is_several(self) -> bool:
@@ -84,12 +105,49 @@ class NoStoreError(CorruptionError):
     """None of several stores can be opened."""
 
 
-class _UnelectableError(Exception):
+class UnelectableError(Exception):
     """The store at position `number` cannot take part in replica selection, because of `error`."""
 
     def __init__(self, number: int, error: Exception) -> None:
         super().__init__(number, error)
         self.number, self.error = number, error
+
+
+class Salvager(Protocol):
+    """Opens stores in salvage mode, wherever they are. A store's number is its index in `paths`."""
+
+    paths: list[Path]
+
+    def elect(self, numbers: Sequence[int]) -> Stores:
+        """Open these stores and select replicas; raise UnelectableError for one that fails."""
+
+    def open_alone(self, number: int, why: Exception) -> OpenStore:
+        """Open a store as the function `open_alone` does."""
+
+    def combine(
+        self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
+    ) -> SalvagedStores:
+        """Return the opened stores as one source, which closes them."""
+
+
+class _LocalSalvager(Struct):
+    paths: list[Path]
+    options: Sequence[SourceOptions]
+    is_cancelled: Callable[[], bool]
+    check: Check
+    allow_minority: bool
+
+    def elect(self, numbers: Sequence[int]) -> Stores:
+        options = [self.options[number] for number in numbers]
+        return _elect(options, self.is_cancelled, self.check, self.allow_minority)
+
+    def open_alone(self, number: int, why: Exception) -> OpenStore:
+        return open_alone(self.options[number], str(why), self.is_cancelled, self.check)
+
+    def combine(
+        self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
+    ) -> SalvagedStores:
+        return SalvagedStores(chosen, last_resort, left_out)
 
 
 def open_salvaged_stores(
@@ -107,36 +165,50 @@ def open_salvaged_stores(
     """
     if len(options) == 1:
         return _open_one(options[0], is_cancelled, check, chooses, allow_minority)
-    electable = combined_store_options(options)
-    rejected: list[tuple[SourceOptions, Exception]] = []
+    paths, combined = [each.path for each in options], combined_store_options(options)
+    return salvage_stores(_LocalSalvager(paths, combined, is_cancelled, check, allow_minority))
+
+
+def salvage_stores(salvager: Salvager, unread: Sequence[LeftOut] = ()) -> SalvagedStores:
+    """Open whatever can be opened of several stores; raise NoStoreError if that is none.
+
+    `unread` are further stores, which are already known to be left out.
+    """
+    paths = salvager.paths
+    electable = list(range(len(paths)))
+    rejected: list[tuple[int, Exception]] = []
     while True:
         try:
-            chosen = _elect(electable, is_cancelled, check, allow_minority)
+            chosen = salvager.elect(electable)
             break
-        except _UnelectableError as e:
+        except UnelectableError as e:
             # The other stores may have applied entries on the strength of this store's vote.
             rejected.append((electable.pop(e.number), e.error))
     with ExitStack() as stack:
         stack.callback(chosen.close)
-        last_resort, left_out = [], []
-        for each, error in rejected:
+        last_resort: list[OpenStore] = []
+        left_out = []
+        for number, error in rejected:
             if isinstance(error, AccessError):
-                left_out.append(LeftOut(each.path, str(error), is_denied=True))
+                left_out.append(LeftOut(paths[number], str(error), is_denied=True))
                 continue
             try:
-                last_resort.append(
-                    stack.enter_context(_open_alone(each, error, is_cancelled, check))
-                )
+                last_resort.append(salvager.open_alone(number, error))
             except _UNREADABLE:
-                left_out.append(LeftOut(each.path, str(error)))
+                left_out.append(LeftOut(paths[number], str(error)))
+            else:
+                stack.callback(last_resort[-1].close)
+        left_out += unread
         if not (chosen.sources or last_resort):
             refuse_denied(left_out)
+            if len(left_out) == 1:
+                raise rejected[0][1]
             raise NoStoreError(
-                f"none of the {len(options)} stores can be opened: {left_out[0].error}"
+                f"none of the {len(left_out)} stores can be opened: {left_out[0].error}"
             )
         last_resort.sort(key=lambda source: source.written_at, reverse=True)
-        stores = SalvagedStores(chosen, last_resort, left_out)
-        check_idents([each.ident for each in stores.own if each.ident.cluster_id])
+        stores = salvager.combine(chosen, last_resort, left_out)
+        check_idents([each.ident for each in stores.sources if each.ident.cluster_id])
         stack.pop_all()
     return stores
 
@@ -166,13 +238,13 @@ def _open_one(
             source = stack.enter_context(stores.own[0])
             check(source)
             if options.rebuilds and source.damage.uncertain:
-                _require_region_records(source)
+                require_region_records(source)
             found = SalvagedStores(stores, (), ())
             stack.pop_all()
     except _UNREADABLE as e:
         if not options.rebuilds:
             raise
-        alone = _open_alone(options, e, is_cancelled, check)
+        alone = open_alone(options, str(e), is_cancelled, check)
         return SalvagedStores(Stores((), {}, allow_minority=allow_minority), [alone], ())
     return found
 
@@ -183,7 +255,7 @@ def _elect(
     check: Check,
     allow_minority: bool,
 ) -> Stores:
-    """Open the stores and select replicas; raise _UnelectableError for the first that fails."""
+    """Open the stores and select replicas; raise UnelectableError for the first that fails."""
 
     def each(ask: Callable[[int], Any], numbers: Sequence[int]) -> list[Any]:
         answers = []
@@ -213,7 +285,7 @@ def _elect(
                 replays[number].close()
                 source.finish_opening()
                 check(source)
-                _require_region_records(source)
+                require_region_records(source)
         opened.pop_all()
     return Stores(sources, choices, allow_minority=allow_minority)
 
@@ -223,17 +295,17 @@ def _blaming(number: int) -> Iterator[None]:
     try:
         yield
     except (*_UNREADABLE, AccessError) as e:
-        raise _UnelectableError(number, e) from e
+        raise UnelectableError(number, e) from e
 
 
-def _require_region_records(source: RaftSource) -> None:
+def require_region_records(source: RaftSource) -> None:
     """Raise CorruptionError if damage has left a store without Region records."""
     if source.damage.uncertain and not source.has_region_records():
         raise CorruptionError(f"{source.path}: the store's Region records are lost")
 
 
-def _open_alone(
-    options: SourceOptions, why: Exception, is_cancelled: Callable[[], bool], check: Check
+def open_alone(
+    options: SourceOptions, why: str, is_cancelled: Callable[[], bool], check: Check
 ) -> RaftSource:
     """Open only a store's KV RocksDB, and mark all of its keys as uncertain because of `why`."""
     with ExitStack() as stack:
@@ -242,7 +314,7 @@ def _open_alone(
         check(source)
         source.require("default")
         stack.pop_all()
-    cause = str(why).partition("; ")[0]
+    cause = why.partition("; ")[0]
     source.damage.uncertain.append(
         UncertainKeys(
             f"{cause}; the store is read without its Raft log and Region records, so recent writes "

@@ -46,6 +46,7 @@ class StoreSource:
         self._opened = RenewableStores(
             partial(open_request, request, context.executor, context.is_cancelled, context.notify)
         )
+        self.request = request.for_stores(self.stores)
 
     def close(self) -> None:
         """Release the snapshots."""

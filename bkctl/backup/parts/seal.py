@@ -56,10 +56,10 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 
 _LOCK_ADVICE = (
-    "; run bkctl backup --part for that store again after the lock's transaction has ended, or "
-    "back up all stores with an earlier --end-ts; if the cluster is offline, back up the stores "
-    "together on one machine (bkctl backup --db A --db B --resolve-locks), where the "
-    "transaction's status can be looked up"
+    "; run bkctl backup --part for that store again after the lock's transaction has ended; if "
+    "the cluster is offline, back up the stores together (bkctl backup with --topology, or with "
+    "--db A --db B), so that the transaction's status can be looked up; backing up all stores with "
+    "an earlier --end-ts drops every commit after that time, including acknowledged ones"
 )
 
 

@@ -13,6 +13,8 @@ ApplyLog. Those in parentheses are used only for a rescue:
     ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
                the status of each Region, in batches
     (TellDamage) return the damage to the Raft log, and the keys that a WAL gap still affects
+    (TellEnds, LendEntries, BorrowEntries)  instead of BorrowLog, for stores on several hosts;
+               ReadLog then follows again
     ApplyLog   apply the Raft log as far as requested, and return the statuses
     Finish     flush all changes to SST files
 """
@@ -21,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import islice
@@ -37,14 +40,17 @@ from bkctl.cluster.raft_apply.rescued_log import LogDoubts, return_unusable_entr
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.wal_refill import Refill, Span, applied_indexes
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
+from bkctl.cluster.raft_log.excerpt import Excerpt, ExcerptLog, LogEnd, excerpts_of, log_ends
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
 from bkctl.cluster.raft_log.log_reads import LogReads
 from bkctl.cluster.raft_log.pin import pin_raft_log
 from bkctl.cluster.raft_log.salvage import SalvagedLog, lost_log, salvage_log
+from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process import heartbeat, priority
+from bkctl.process.folders import temp_file_errors
 from bkctl.process.threads import Threads
 from bkctl.store.datadir.memfd import memory_folder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
@@ -108,6 +114,30 @@ class BorrowLog(Struct, frozen=True):
     pin: PinLog
 
 
+class TellEnds(Struct, frozen=True):
+    """A request for the store's ID, and the end of each Region's log."""
+
+
+class LendEntries(Struct, frozen=True):
+    """A request for the entries that continue another store's logs, which end at `wanted`.
+
+    The log is read again for the first such request, from the indexes in `keep_from` on, which must
+    also cover the later requests.
+    """
+
+    pin: PinLog
+    keep_from: Mapping[int, int]
+    wanted: Mapping[int, LogEnd]
+
+
+class BorrowEntries(Struct, frozen=True):
+    """A request to keep entries of the store `lender` in a temporary file in `folder`."""
+
+    lender: str
+    folder: Path
+    excerpts: list[Excerpt]
+
+
 class NoteGap(Struct, frozen=True):
     """A request to prepare for filling a gap in the WAL, which must not have been replayed yet.
 
@@ -169,7 +199,8 @@ class Finish(Struct, frozen=True):
 
 
 _Preparation = PinLog | RenewPin | LoseLog | BorrowLog | NoteGap
-_Request = _Preparation | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
+_Loan = TellEnds | LendEntries | BorrowEntries
+_Request = _Preparation | _Loan | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
 
 
 class _PinnedLog(Struct, frozen=True):
@@ -191,6 +222,8 @@ class Applying:
     def __init__(self) -> None:
         self._pinned: _PinnedLog | None = None
         self._lenders: list[_PinnedLog] = []
+        self._lent: RaftLog | None = None
+        self._borrowed: dict[str, ExcerptLog] = {}
         self._before_gap: dict[bytes, bytes] | None = None
         self._kv: KvStore | None = None
         self._read: _OpenLog | None = None
@@ -202,6 +235,8 @@ class Applying:
         """Handle one request from the parent process, and yield the replies."""
         if isinstance(request, _Preparation):
             self._prepare(request)
+        elif isinstance(request, _Loan):
+            yield from self._loan(request)
         elif isinstance(request, NeedsLog):
             applied = Replicas(self._open(request.read), 0).applied
             yield max(applied.values(), default=0) > RAFT_INIT_LOG_INDEX
@@ -210,7 +245,9 @@ class Applying:
             if self._reading_ahead is not None:
                 heartbeat.result_of(self._reading_ahead)
             kv = self._open(request)
-            self._read = _OpenLog(request, kv, self._pinned, self._lenders, self._before_gap)
+            if self._read is None:
+                self._read = _OpenLog(request, kv, self._pinned, self._lenders, self._before_gap)
+            self._read.borrow(list(self._borrowed.values()))
             if request.tells:
                 yield self._read.ident
                 yield from _in_batches(self._read.survey())
@@ -247,6 +284,25 @@ class Applying:
             # Without the records, the gap is not filled, and all keys stay uncertain.
             with contextlib.suppress(CorruptionError):
                 self._before_gap = records_before(request.folder, request.source, request.start)
+
+    def _loan(self, request: _Loan) -> Iterator[Any]:
+        assert self._read is not None
+        if isinstance(request, TellEnds):
+            yield self._read.ident.store_id
+            yield self._read.ends()
+        elif isinstance(request, LendEntries):
+            if self._lent is None:
+                self._lent = self._pin(request.pin, self._at_rest).salvage(request.keep_from).log
+            yield from excerpts_of(self._lent, request.wanted)
+        else:
+            with temp_file_errors(request.folder):
+                if request.lender not in self._borrowed:
+                    self._borrowed[request.lender] = ExcerptLog(
+                        Path(request.lender),
+                        self._resources.enter_context(tempfile.TemporaryFile(dir=request.folder)),  # noqa: SIM115
+                        None if self._at_rest is None else random_cipher(),
+                    )
+                self._borrowed[request.lender].add(request.excerpts)
 
     def _open(self, request: ReadLog) -> KvStore:
         if self._kv is None:
@@ -328,7 +384,7 @@ class _OpenLog:
         self._doubts: LogDoubts | None = None
         self.unfilled: list[Span] | None = None
         replicas = self._surveyed = self._replicas()
-        keep_from = applied = replicas.applied
+        keep_from = applied = self._applied = replicas.applied
         if before_gap is not None:
             keep_from = applied_indexes(before_gap)
         if request.salvages:
@@ -343,9 +399,24 @@ class _OpenLog:
         if before_gap is not None and self._doubts is not None:
             refill = Refill(kv, self.ident.store_id, self._log, self._doubts, self._find_sst)
             self.unfilled = refill.run(before_gap)
-        if lenders:  # only after the refill, which must not use borrowed entries
-            others = [each.salvage(applied).log for each in lenders]
-            self._log = BorrowedLog(self._log, others, applied)
+        # Only after the refill, which must not use borrowed entries.
+        self.borrow([each.salvage(applied).log for each in lenders])
+
+    def borrow(self, others: Sequence[RaftLog]) -> None:
+        """Extend the store's log with the newer entries of `others`, before any is applied."""
+        if others:
+            self._log = BorrowedLog(self._log, others, self._applied)
+
+    def ends(self) -> dict[int, LogEnd]:
+        """Return the end of each Region's log, by Region ID."""
+        replicas = {
+            each.region.id: LogEnd(
+                applied=each.applied, stores=tuple(peer.store_id for peer in each.region.peers)
+            )
+            for each in self._surveyed.at_first()
+            if each.has_log
+        }
+        return log_ends(self._log, replicas)
 
     @property
     def log_damage(self) -> str:

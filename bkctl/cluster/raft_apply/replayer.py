@@ -5,7 +5,7 @@ Only the subprocess that this module starts loads RocksDB and the Raft log reade
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.apply_process import Applying, PinLog, ReadLog
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_log.excerpt import Excerpt, LogEnd
     from bkctl.store.encryption.dictionary import AtRestPlace
 
 
@@ -139,6 +140,33 @@ class RaftReplayer(Replayer):
         if other._pin is not None:
             self._ask(BorrowLog(replace(other._pin, salvages=True)))
 
+    def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
+        """Read the Raft log, and return the store's ID and the end of each Region's log.
+
+        Call this before `read`, and then `lend` and `borrow`, which together do what `borrow_from`
+        does for stores on one host.
+        """
+        from bkctl.cluster.raft_apply.apply_process import TellEnds
+
+        self._read(tells=False)
+        store_id, ends = self._ask(TellEnds())
+        return store_id, ends
+
+    def lend(
+        self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
+    ) -> Iterator[list[Excerpt]]:
+        """Yield the entries that `LendEntries` describes, in batches."""
+        from bkctl.cluster.raft_apply.apply_process import LendEntries
+
+        if self._pin is not None:
+            yield from self._replies(LendEntries(self._pin, keep_from, wanted))
+
+    def borrow(self, lender: str, folder: Path, excerpts: list[Excerpt]) -> None:
+        """Keep a batch of entries from the store named `lender` in a temporary file in `folder`."""
+        from bkctl.cluster.raft_apply.apply_process import BorrowEntries
+
+        self._ask(BorrowEntries(lender, folder, excerpts))
+
     def begin(self, folder: Path, *, has_wal: bool) -> bool:
         """Prepare to replay into the snapshot in `folder`; return whether to read a Raft log next.
 
@@ -220,6 +248,7 @@ class RaftReplayer(Replayer):
             self._log_damage, unfilled = self._ask(TellDamage())
             if self._gap is not None and unfilled is not None:
                 self._narrow_gap(self._gap, unfilled)
+                self._gap = None
         return replies
 
     def _read_request(self, *, tells: bool) -> ReadLog:
@@ -241,8 +270,11 @@ class RaftReplayer(Replayer):
             )
 
     def _ask(self, request: object) -> list[Any]:
+        return list(self._replies(request))
+
+    def _replies(self, request: object) -> Iterator[Any]:
         try:
-            return list(self._helper.ask(request))
+            yield from self._helper.ask(request)
         except HelperDiedError as e:
             if e.is_crash:
                 raise reader_death_error(self._source, e) from None

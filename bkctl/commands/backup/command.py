@@ -84,7 +84,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         options.window.explain_end()
         options, remote = _with_remote_stores(options)
         request = options.request(remote, jobs)
-        check_salvage(request, is_local=remote is None and not parts.part)
+        check_salvage(request, is_part=parts.part)
         load_backend(request.storage)
         reporting = Reporting(watch, options.progress, options.jobs, options.output.json)
         if parts.part:
@@ -119,7 +119,6 @@ def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteSt
         executor=executors.executor != "local",
         cluster=executors.cluster,
         part=options.parts.part,
-        skip_damaged=options.skip_damaged,
     )
     if cluster is None:
         return options, options.dask()

@@ -312,6 +312,7 @@ class BackupOptions(OptionGroup, frozen=True):
             gc_hold=self.collection.hold(cluster),
             wait_locks=None if waits is None else Timeout(waits),
             resolve_locks=resolves_locks,
+            resolves_if_stopped=bool(dask) and self.locks.resolve_locks is None and not raw.raw,
             cluster=cluster,
             allow_gaps=self.allow_gaps,
         )
@@ -359,7 +360,8 @@ class BackupOptions(OptionGroup, frozen=True):
 
         Unless the user chose explicitly, it does so with --pd, and in a local backup of stopped
         TiKV stores without --part, because no TiKV process will resolve their locks.
-        --raw turns this default off, as does --skip-damaged if a store is running.
+        --raw turns this default off, as does --skip-damaged if a store is running. For stores
+        on other machines, it is known only after opening them whether they are stopped.
         """
         from bkctl.store.datadir.layout import is_in_use
 
@@ -367,7 +369,7 @@ class BackupOptions(OptionGroup, frozen=True):
             return self.locks.resolve_locks
         if self.raw.raw:
             return False
-        if self.skip_damaged and any(is_in_use(store.path) for store in stores):
+        if self.skip_damaged and not dask and any(is_in_use(store.path) for store in stores):
             return False
         if self.pd or dask or self.parts.part:
             return bool(self.pd)

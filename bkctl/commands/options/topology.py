@@ -147,7 +147,7 @@ class TopologyOptions(OptionGroup, frozen=True):
                 )
         from bkctl.source.topology.executor import RemoteCluster
         from bkctl.source.topology.login import Login
-        from bkctl.source.topology.selection import select_instances
+        from bkctl.source.topology.selection import quorum_hint, select_instances
         from bkctl.source.topology.topology_file import read_topology
 
         listed = read_topology(self.topology)
@@ -166,7 +166,7 @@ class TopologyOptions(OptionGroup, frozen=True):
             may_install=not self.no_remote_install and self.remote_bkctl is None,
             on_install=lambda message: log.info("remote_install", message),
         )
-        return RemoteCluster(topology, login, jobs, work_dir)
+        return RemoteCluster(topology, login, jobs, work_dir, quorum_hint(listed, topology))
 
 
 def pd_of_topology(

@@ -19,9 +19,15 @@ from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.format.keys import MAX_TS
 
+EARLIER_END_TS = (
+    "an --end-ts below start_ts also avoids the lock, but drops every commit after that time, "
+    "including acknowledged ones"
+)
+"""The last resort against a blocking transaction lock, with its cost."""
 LOCK_REMEDY = (
-    "; if the cluster is running, pass --pd to have it resolve the lock; otherwise specify an "
-    "--end-ts below start_ts"
+    "; if the cluster is running, pass --pd to have it resolve the lock; if it is stopped, read "
+    "all of its stores with --resolve-locks, and add --skip-damaged to give up only the locked "
+    f"keys; {EARLIER_END_TS}"
 )
 """The remedy at the end of the message about a blocking transaction lock."""
 
@@ -69,6 +75,16 @@ class BlockedError(KeyIsLockedError):
     """A scan of a store snapshot has found `lock`."""
 
     lock: BlockingLock
+
+
+class UnreadableStatus(Struct, frozen=True):
+    """Corruption that hides the status of a transaction, given by its primary key and start_ts.
+
+    If `transaction` is None, it may concern any transaction whose status is unknown.
+    """
+
+    message: str
+    transaction: tuple[bytes, int] | None = None
 
 
 class DecidedLock(Struct, frozen=True, omit_defaults=True):

@@ -30,7 +30,7 @@ from bkctl.mvcc.format.keys import (
     encode_ts,
     versioned_key,
 )
-from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
+from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, UnreadableStatus, parse_lock
 from bkctl.mvcc.format.write import ROLLBACK, parse_write
 from bkctl.mvcc.scan.lock_inference import End, Home, infer_txn_outcome
 from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
@@ -57,11 +57,20 @@ class Decider(Protocol):
 class DecidedLocks:
     """Tells whether a lock's transaction committed, using earlier results instead of the stores."""
 
-    def __init__(self, decided: Iterable[DecidedLock]) -> None:
-        self._known = {(each.primary, each.start_ts): each for each in decided}
+    def __init__(self, decided: Iterable[DecidedLock | UnreadableStatus]) -> None:
+        self._known: dict[tuple[bytes, int], DecidedLock] = {}
+        self._errors: dict[tuple[bytes, int] | None, str] = {}
+        for each in decided:
+            if isinstance(each, UnreadableStatus):
+                self._errors[each.transaction] = each.message
+            else:
+                self._known[each.primary, each.start_ts] = each
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
-        found = self._known.get((lock.primary, lock.start_ts))
+        asked = lock.primary, lock.start_ts
+        found = self._known.get(asked)
+        if found is None and (error := self._errors.get(asked) or self._errors.get(None)):
+            raise CorruptionError(error)
         return None if found is None else replace(found, key=raw_key)
 
     def why_undecided(self, lock: Lock) -> str:

@@ -62,11 +62,13 @@ class ClusterStore(Struct, frozen=True):
 
     If several entries match a Dask worker, the last one is used. A store whose ID is not known in
     advance has a `name` for messages; its `id` is then only a number that tells the stores apart.
+    `host` is its machine, if that is known.
     """
 
     id: int
     places: tuple[Place, ...]
     name: str = ""
+    host: str = ""
 
     @property
     def label(self) -> str:
@@ -77,6 +79,11 @@ class ClusterStore(Struct, frozen=True):
     def path(self) -> Path:
         """The store's first configured path, for messages."""
         return self.places[0].paths["path"]
+
+    @property
+    def location(self) -> Path:
+        """The path in the form HOST:DIRECTORY, or alone if the host is not known."""
+        return Path(f"{self.host}:{self.path}") if self.host else self.path
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
         """Return `options` with the paths that this store has on one Dask worker, identified by its

@@ -12,7 +12,7 @@ import contextlib
 import queue
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,13 +21,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.salvaged_stores import LeftOut, salvage_stores
 from bkctl.cluster.stores import Stores
 from bkctl.errors import SourceError, WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.names import MAX_WRITER
 from bkctl.source.dask.cluster_file import ClusterStore
-from bkctl.source.dask.locks import RemoteLockDecisions, decide_locks
+from bkctl.source.dask.locks import Decisions, decide_locks
 from bkctl.source.dask.open_stores import (
     Readers,
     RemoteOpener,
@@ -37,11 +39,13 @@ from bkctl.source.dask.open_stores import (
     open_source,
 )
 from bkctl.source.dask.remote import RemoteAgent, RemoteLockWatch, RemoteSource
+from bkctl.source.dask.salvage import RemoteSalvagedStores, RemoteSalvager
 from bkctl.source.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
 from bkctl.source.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.unchanged_files import Changes
+from bkctl.source.model.range_progress import group_by_store
 from bkctl.source.worker.messages import BackupTask, RangeJob
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
@@ -52,6 +56,7 @@ GRACE_SECONDS = 30.0
 _ATTEMPTS = 3
 _STOPPING_SECONDS = 15.0
 _STEP_SECONDS = 0.5
+_OR_EXCLUDE = "to go on without this store, which may be intact, use --exclude-host"
 
 
 class _Sent(Struct, eq=False):
@@ -70,6 +75,7 @@ class DaskExecutor:
 
     reaches_local_files = False
     _can_leave_out = False
+    _quorum_hint = ""
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
@@ -80,7 +86,10 @@ class DaskExecutor:
         join.
         """
         self._scheduler, self._stores, self._grace = scheduler, stores, grace
-        self._snapshots: list[Sequence[Readers]] = []
+        self._snapshots: list[RemoteStores] = []
+        # The stores that exist but could not be opened. Salvage mode tries them again.
+        self._unopened: dict[int, StoreFailedError] = {}
+        self._added_files: dict[Path, bytes] = {}
         self._shared_files: list[Path] = []
         # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
         self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
@@ -90,29 +99,43 @@ class DaskExecutor:
         self._writers: set[int] = set()
         self._stopped_at: float | None = None
         self._rate_share = 1
-        self._decisions: RemoteLockDecisions | None = None
 
     @property
     def _readers(self) -> Sequence[Readers]:
         """The readers of the newest set of store snapshots that is still open."""
-        while self._snapshots and self._snapshots[-1][0].is_over:
+        while self._snapshots and self._snapshots[-1].readers[0].is_over:
             self._snapshots.pop()
-        return self._snapshots[-1] if self._snapshots else ()
+        return self._snapshots[-1].readers if self._snapshots else ()
+
+    def _decided_in(self, ranges: Iterable[BackupRange]) -> Decisions | None:
+        """Return the outcomes of the locks in the newest snapshots, or None if none were sought."""
+        decisions = self._snapshots[-1].decisions if self._readers else None
+        return None if decisions is None else decisions.within(ranges)
 
     # The Executor interface.
 
     def share_file(self, path: Path) -> None:
         """Send a copy of the file to the stores' machines, in place of any earlier shared file."""
         self._shared_files = [path]
+        self._send_to_all(path, path.read_bytes())
+
+    def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
+        """Send the content to the stores' machines; the path only identifies it."""
+        path = Path(f"{name}-{len(self._added_files)}")
+        self._added_files[path] = b"".join(content)
+        self._send_to_all(path, self._added_files[path])
+        return path
+
+    def _send_to_all(self, path: Path, content: bytes) -> None:
         for own in self._readers:
             for agent in own.agents:
-                self._send_file(agent, path)
+                self._send_file(agent, path, content)
 
     @staticmethod
-    def _send_file(agent: RemoteAgent, path: Path) -> None:
+    def _send_file(agent: RemoteAgent, path: Path, content: bytes) -> None:
         # The job that is sent next reports the loss, and is repeated elsewhere.
         with contextlib.suppress(ReaderLostError):
-            agent.ask(WorkerStore.receive_file, path, path.read_bytes())
+            agent.ask(WorkerStore.receive_file, path, content)
 
     @property
     def busy(self) -> bool:
@@ -202,8 +225,19 @@ class DaskExecutor:
         unchanged.
         """
         sources = [own.first for own in self._readers]
-        self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
+        self._snapshots[-1].decisions = decide_locks(sources, ranges, task.end_ts, routes)
         return task
+
+    def find_undecided_keys(
+        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+    ) -> list[KeyRange]:
+        found: list[KeyRange] = []
+        readers = self._readers
+        for own, locked in zip(readers, group_by_store(ranges, len(readers)), strict=True):
+            if locked:
+                job = RangeJob(task, tuple(enumerate(locked)), self._decided_in(locked) or ())
+                found += own.first.agent.ask(WorkerStore.undecided_keys, job)
+        return found
 
     def open_stores(
         self,
@@ -215,29 +249,69 @@ class DaskExecutor:
     ) -> Stores:
         """Open the stores on their Dask workers, retrying if a worker is lost.
 
-        Raise UsageError if a store has no worker, or a worker runs another bkctl version.
+        Raise UsageError if a store has no worker, or a worker runs another bkctl version. Outside
+        salvage mode, raise the error of a damaged store unless the others are enough without it.
         """
-        attempts_left = _ATTEMPTS
-        with contextlib.closing(RemoteOpener(self._scheduler, self._grace, is_cancelled)) as opener:
+        attempts_left, known = _ATTEMPTS, set(self._unopened)
+        unread: dict[int, StoreFailedError] = {} if options[0].salvages else self._unopened
+        opener = RemoteOpener(self._scheduler, self._grace, is_cancelled, self._quorum_hint)
+        with contextlib.closing(opener):
             while True:
                 attempts_left -= 1
                 try:
-                    stores = opener.open(self._stores, options[0], allow_minority=allow_minority)
+                    stores = self._open(opener, options[0], unread, allow_minority)
+                    break
                 except StoreFailedError as e:
                     if isinstance(e.cause, WorkerLostError) and attempts_left:
                         continue  # retry with the remaining workers
-                    if is_cancelled() or not self._leave_out(e):
+                    is_last = len(self._stores) - len(unread) == 1
+                    if is_cancelled() or is_last or not self._can_leave_out:
                         raise e.cause from None
                     attempts_left = _ATTEMPTS
-                else:
-                    return self._use(stores)
+                    if e.is_absent:
+                        self._stores = [store for store in self._stores if store is not e.store]
+                        self._report_left_out(e)
+                    else:
+                        unread[e.store.id] = e
+        if isinstance(stores, RemoteSalvagedStores):
+            self._use(stores.remote)
+            return stores
+        assert isinstance(stores, RemoteStores)
+        damaged = next((each for each in unread.values() if each.is_damage), None)
+        if damaged is not None and not _has_all_quorums(stores):
+            stores.close()
+            raise damaged.cause
+        for number in sorted(unread.keys() - known):
+            self._report_left_out(unread[number])
+        return self._use(stores)
+
+    def _open(
+        self,
+        opener: RemoteOpener,
+        options: SourceOptions,
+        unread: dict[int, StoreFailedError],
+        allow_minority: bool,
+    ) -> Stores:
+        stores = [store for store in self._stores if store.id not in unread]
+        if not options.salvages:
+            return opener.open(stores, options, allow_minority=allow_minority)
+        intact = [
+            LeftOut(e.store.location, f"{e}; {_OR_EXCLUDE}", is_denied=True)
+            for e in unread.values()
+        ]
+        salvager = RemoteSalvager(opener, stores, options, allow_minority=allow_minority)
+        try:
+            return salvage_stores(salvager, intact)
+        except BaseException:
+            salvager.close()
+            raise
 
     def reopen_stores(
         self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
     ) -> Stores:
         """Open some stores again; raise SourceError if one of them cannot be opened."""
         wanted = [source.agent.store for source in earlier if isinstance(source, RemoteSource)]
-        if any(store not in self._stores for store in wanted):
+        if any(store not in self._stores or store.id in self._unopened for store in wanted):
             raise SourceError(
                 "cannot read a store again, because it was left out of the backup after a "
                 "failure; check its host, and run the command again"
@@ -253,14 +327,13 @@ class DaskExecutor:
         return RemoteLockWatch(source.agent)
 
     def _use(self, stores: RemoteStores) -> Stores:
-        self._snapshots.append(stores.readers)
+        self._snapshots.append(stores)
         for own in stores.readers:
             self._register_agent(own, own.first.agent)
         return stores
 
-    def _leave_out(self, failed: StoreFailedError) -> bool:
-        """Remove a store that cannot be opened if that is allowed; return whether it was."""
-        return False
+    def _report_left_out(self, failed: StoreFailedError) -> None:
+        """Warn that the run continues without a store, which only `_can_leave_out` allows."""
 
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
@@ -297,9 +370,7 @@ class DaskExecutor:
             storage = replace(storage, rate_limit=limit)
         # Each agent generates its own staging key, so that the key never leaves its machine.
         task = replace(job.task, storage=storage, writer=agent.writer, staging_cipher=None)
-        decided = None
-        if self._decisions is not None:
-            decided = self._decisions.within(brange for _, brange in job.ranges)
+        decided = self._decided_in(brange for _, brange in job.ranges)
         return replace(job, task=task, decided=decided)
 
     def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
@@ -355,9 +426,8 @@ class DaskExecutor:
                 why = self._no_worker_message(own)
                 while own.waiting:
                     job = own.waiting.popleft()
-                    events.append(
-                        JobLost(0, job, why, Again.NOTHING, is_host_lost=self._can_leave_out)
-                    )
+                    reopens = self._can_leave_out or not own.can_be_joined
+                    events.append(JobLost(0, job, why, Again.NOTHING, is_host_lost=reopens))
 
     def _no_worker_message(self, own: Readers) -> str:
         todo = how_to_start(self._scheduler.address, own.store.id)
@@ -388,7 +458,7 @@ class DaskExecutor:
         """Start a reader process for one store on each untried Dask worker that can access the
         store.
         """
-        for worker in self._scheduler.workers:
+        for worker in self._scheduler.workers if own.can_be_joined else ():
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
                 own.joining[worker.address] = run_in_daemon_thread(
@@ -409,7 +479,8 @@ class DaskExecutor:
         return source.agent
 
     def _register_agent(self, own: Readers, agent: RemoteAgent) -> None:
-        own.agents.append(agent)
+        if agent not in own.agents:
+            own.agents.append(agent)
         own.tried.add(agent.worker.address)
         own.without_agent_since = None
         agent.first_worker = self._processes
@@ -420,7 +491,16 @@ class DaskExecutor:
         self._writers.add(number)
         agent.writer = number
         for path in self._shared_files:
-            self._send_file(agent, path)
+            self._send_file(agent, path, path.read_bytes())
+        for path, content in self._added_files.items():
+            self._send_file(agent, path, content)
+
+
+def _has_all_quorums(stores: Stores) -> bool:
+    regions = stores.regions
+    return regions is not None and not (
+        regions.refused or regions.minority or regions.region_map.gaps(b"", b"")
+    )
 
 
 @contextlib.contextmanager

@@ -7,10 +7,13 @@ locks and queries the stores for their status, as a local worker queries its sto
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import decode_data_key
-from bkctl.mvcc.format.lock import DecidedLock, Lock, parse_lock
+from bkctl.mvcc.format.lock import DecidedLock, UnreadableStatus, parse_lock
 from bkctl.mvcc.scan.lock_inference import Home
 from bkctl.mvcc.scan.lock_resolution import LockDecider
 from bkctl.regions.plan import BackupRange
@@ -18,26 +21,32 @@ from bkctl.source.dask.remote import RemoteSource
 from bkctl.source.model.range_progress import group_by_store, span_of
 from bkctl.source.worker.key_routes import Routes
 
+Decisions = tuple[DecidedLock | UnreadableStatus, ...]
+
+
+class _RangeDecisions(Struct, frozen=True):
+    start: bytes
+    end: bytes
+    decisions: Decisions
+
 
 class RemoteLockDecisions:
     """The outcomes of the transactions whose locks block a distributed backup.
 
-    The locks are grouped by store index and sorted by key. In each key range, one lock stands for
-    all locks of its transaction.
+    In each key range, one lock stands for all locks of its transaction. The outcomes hold for any
+    part of that range, and for any replica.
     """
 
-    def __init__(self, locks_by_store: Sequence[Sequence[DecidedLock]]) -> None:
-        self._locks_by_store = locks_by_store
+    def __init__(self, ranges: Iterable[_RangeDecisions]) -> None:
+        self._ranges = sorted(ranges, key=lambda each: each.start)
 
-    def within(self, ranges: Iterable[BackupRange]) -> tuple[DecidedLock, ...]:
-        """Return the resolved locks whose keys are within `ranges`."""
-        found: list[DecidedLock] = []
-        for brange in ranges:
-            own, end = self._locks_by_store[brange.view], brange.raw_end_key
-            first = bisect_left(own, brange.raw_start_key, key=lambda lock: lock.key)
-            last = bisect_left(own, end, key=lambda lock: lock.key) if end else len(own)
-            found += own[first:last]
-        return tuple(found)
+    def within(self, ranges: Iterable[BackupRange]) -> Decisions:
+        """Return the outcomes for the locks that can be within `ranges`."""
+        numbers: set[int] = set()
+        for start, end in map(span_of, ranges):
+            first = bisect_right(self._ranges, start, key=lambda each: each.end)
+            numbers.update(range(first, bisect_left(self._ranges, end, key=lambda e: e.start)))
+        return tuple(each for n in sorted(numbers) for each in self._ranges[n].decisions)
 
 
 def decide_locks(
@@ -52,26 +61,23 @@ def decide_locks(
     offline cluster, `routes` map each key to the store that has its selected replica.
     """
     decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
-    decided: list[list[DecidedLock]] = []
+    found = []
     for source, own in zip(sources, group_by_store(ranges, len(sources)), strict=True):
-        locks = source.blocking_locks(list(map(span_of, own)), end_ts) if own else []
-        found = (decider.decide(key, lock) for key, lock in _one_per_transaction(locks, own))
-        decided.append(sorted(filter(None, found), key=lambda lock: lock.key))
-    return RemoteLockDecisions(decided)
-
-
-def _one_per_transaction(
-    locks: Iterable[tuple[bytes, bytes]], ranges: Sequence[BackupRange]
-) -> Iterator[tuple[bytes, Lock]]:
-    """Yield the raw user key and the lock of each transaction's first lock in each key range."""
-    starts = sorted(brange.data_start_key for brange in ranges)
-    seen: set[tuple[int, int, bytes]] = set()
-    for data_key, value in locks:
-        lock = parse_lock(value)
-        identity = bisect_right(starts, data_key), lock.start_ts, lock.primary
-        if identity not in seen:
-            seen.add(identity)
-            yield decode_data_key(data_key), lock
+        spans = list(map(span_of, own))
+        answers = source.blocking_locks(spans, end_ts) if own else []
+        for span, (locks, error) in zip(spans, answers, strict=True):
+            decisions: list[DecidedLock | UnreadableStatus] = []
+            if error:
+                decisions.append(UnreadableStatus(source.agent.prefix + error))
+            for data_key, value in locks:
+                lock = parse_lock(value)
+                try:
+                    decisions += filter(None, [decider.decide(decode_data_key(data_key), lock)])
+                except CorruptionError as e:
+                    decisions.append(UnreadableStatus(str(e), (lock.primary, lock.start_ts)))
+            if decisions:
+                found.append(_RangeDecisions(*span, tuple(decisions)))
+    return RemoteLockDecisions(found)
 
 
 def _home(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> Home:

@@ -7,12 +7,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
+from bkctl.cluster.raft_log.excerpt import missing_in
+from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import Each, Election, Renew
 from bkctl.cluster.spread import spread_over_stores
@@ -27,10 +30,13 @@ from bkctl.errors import (
     UsageError,
     WorkerDiedError,
 )
+from bkctl.regions.check import NOT_LEADER
 from bkctl.source.dask.cluster_file import ClusterStore
+from bkctl.source.dask.locks import RemoteLockDecisions
 from bkctl.source.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
-from bkctl.source.dask.scheduler import RESOURCE, DaskWorker, Scheduler
-from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.dask.scheduler import RESOURCE, DaskWorker, Scheduler, WorkerLostError
+from bkctl.source.dask.store import WorkerStore
+from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
 from bkctl.source.worker.messages import RangeJob
 from bkctl.store.open_store import SourceOptions
 
@@ -42,9 +48,22 @@ _T = TypeVar("_T")
 class StoreFailedError(Exception):
     """One of the stores cannot be opened; `cause` is the error, which names the store."""
 
-    def __init__(self, store: ClusterStore, cause: BkctlError) -> None:
+    def __init__(
+        self, store: ClusterStore, cause: BkctlError, *, has_no_worker: bool = False
+    ) -> None:
         super().__init__(str(cause))
-        self.store, self.cause = store, cause
+        self.store, self.cause, self.has_no_worker = store, cause, has_no_worker
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether the store's host is lost, or does not have the store."""
+        return self.has_no_worker or isinstance(self.cause, (NotTheStoreError, WorkerLostError))
+
+    @property
+    def is_damage(self) -> bool:
+        """Whether the store's own files are the cause, so that salvage mode may help."""
+        is_unreadable = isinstance(self.cause, (CorruptionError, SourceError))
+        return is_unreadable and not isinstance(self.cause, NotTheStoreError)
 
 
 class Readers(Struct, eq=False):
@@ -76,9 +95,20 @@ class Readers(Struct, eq=False):
     trouble: str = ""
     is_over: bool = False
 
+    @property
+    def can_be_joined(self) -> bool:
+        """Whether further agents can read the store; they would lack borrowed Raft entries."""
+        return not self.options.salvages
+
 
 class RemoteStores(Stores):
-    """TiKV stores that are open on other machines, with the remote processes that read them."""
+    """TiKV stores that are open on other machines, with the remote processes that read them.
+
+    `decisions` are the outcomes of the transactions whose locks are in these snapshots.
+    """
+
+    decisions: RemoteLockDecisions | None = None
+    quorum_hint = ""
 
     def __init__(
         self,
@@ -90,6 +120,19 @@ class RemoteStores(Stores):
     ) -> None:
         super().__init__([own.first for own in readers], choices, allow_minority=allow_minority)
         self._scheduler, self.readers = scheduler, readers
+
+    @cached_property
+    def regions(self) -> ClusterRegions | None:
+        regions = super().regions
+        if regions is None or not self.quorum_hint:
+            return regions
+        refused = {
+            region_id: replace(why, message=f"{why.message}. {self.quorum_hint}")
+            if why.kind == NOT_LEADER
+            else why
+            for region_id, why in regions.refused.items()
+        }
+        return replace(regions, refused=refused)
 
     def close(self) -> None:
         """Stop all remote processes that read the stores, including those that
@@ -110,26 +153,39 @@ class RemoteStores(Stores):
 class RemoteOpener:
     """Opens stores on their machines, and keeps the healthy ones open if one of them fails.
 
-    Call `close` to release the snapshots that no `open` has returned.
+    Call `close` to release the snapshots that no `open` has returned. `quorum_hint` is added to the
+    refusal of a Region without a quorum.
     """
 
     def __init__(
-        self, scheduler: Scheduler, grace: float, is_cancelled: Callable[[], bool]
+        self,
+        scheduler: Scheduler,
+        grace: float,
+        is_cancelled: Callable[[], bool],
+        quorum_hint: str = "",
     ) -> None:
+        self._quorum_hint = quorum_hint
         self._scheduler, self._grace, self._is_cancelled = scheduler, grace, is_cancelled
         self._started: dict[int, RemoteSource] = {}
 
     def open(
-        self, stores: Sequence[ClusterStore], options: SourceOptions, *, allow_minority: bool
+        self,
+        stores: Sequence[ClusterStore],
+        options: SourceOptions,
+        *,
+        allow_minority: bool,
+        is_several: bool = False,
     ) -> RemoteStores:
         """Open the stores concurrently, and select a replica of each Region.
 
         Each store is opened on the Dask worker that can run the most jobs for it. Raise
         StoreFailedError if a store cannot be opened, or still has no worker after `grace` seconds.
-        The next call then reuses the snapshots of the others.
+        The next call then reuses the snapshots of the others. `is_several` means that further
+        stores were specified.
         """
         # The options differ only in their paths, which `ClusterStore` supplies.
-        options = combined_store_options([options] * len(stores))[0]
+        is_several |= len(stores) > 1
+        options = combined_store_options([options] * (1 + is_several))[0]
         workers = _find_workers(self._scheduler, stores, self._grace, self._is_cancelled)
         # A finished snapshot cannot apply the entries that another selection may need.
         for store_id in [n for n, source in self._started.items() if source.is_finished]:
@@ -145,7 +201,7 @@ class RemoteOpener:
             return self._started[store.id]
 
         def renew(number: int) -> RemoteSource | None:
-            if not sources[number].is_running():
+            if options.salvages or not sources[number].is_running():
                 return None
             self._drop(stores[number].id)
             sources[number] = start(number)
@@ -159,19 +215,62 @@ class RemoteOpener:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
             sources = each(start, range(len(stores)))
+            if options.salvages and is_several:
+                self._share_entries(sources, each)
             choices = _elect(sources, each, renew, allow_minority)
         readers = []
         for number, store in enumerate(stores):
             source = self._started.pop(store.id)
-            usable_workers = [source.agent.worker] if source.is_live else workers[store.id]
+            usable_workers = (
+                [source.agent.worker] if source.is_live or options.salvages else workers[store.id]
+            )
             slots = sum(worker.slots[store.id] for worker in usable_workers)
             chosen = [
                 choice
                 for choice in (choices or {}).values()
                 if choice.best is not None and not choice.unfit and choice.best.number == number
             ]
-            readers.append(Readers(store, options, source, slots, chosen))
-        return RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
+            readers.append(Readers(store, options, source, slots, chosen, [source.agent]))
+        opened = RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
+        opened.quorum_hint = self._quorum_hint
+        return opened
+
+    def open_alone(self, store: ClusterStore, options: SourceOptions, why: str) -> Readers:
+        """Open only the KV RocksDB of a damaged store; raise StoreFailedError if that fails."""
+        workers = _find_workers(self._scheduler, [store], self._grace, self._is_cancelled)[store.id]
+        best = max(workers, key=lambda worker: worker.slots[store.id])
+        start = partial(open_source, self._scheduler, best, store, options, self._is_cancelled)
+        source = self._ask(store, partial(start, alone_because=why))
+        return Readers(store, options, source, best.slots[store.id], agents=[source.agent])
+
+    def stores_of(self, readers: Sequence[Readers]) -> RemoteStores:
+        """Return an object that holds the agents of stores from several calls."""
+        return RemoteStores(self._scheduler, readers, None, allow_minority=False)
+
+    def _share_entries(self, sources: Sequence[RemoteSource], each: Each) -> None:
+        """Pass each store the Raft entries that it lacks and another store has."""
+        for source in sources:
+            if not source.has_log:
+                store = source.agent.store
+                self._drop(store.id)
+                raise StoreFailedError(store, no_raft_log(store.location))
+        for source in sources:
+            source.is_finished = True  # Its entries depend on the stores of this selection.
+        ends = each(lambda n: sources[n].agent.ask(WorkerStore.log_ends), range(len(sources)))
+
+        def ask(source: RemoteSource, method: Callable[..., _T], *args: object) -> _T:
+            return self._ask(source.agent.store, partial(source.agent.ask, method, *args))
+
+        for lender, (_, theirs) in zip(sources, ends, strict=True):
+            loans = [missing_in(store_id, own, theirs) for store_id, own in ends]
+            keep_from = {region_id: end.applied for region_id, end in theirs.items()}
+            for region_id, end in (item for wanted in loans for item in wanted.items()):
+                keep_from[region_id] = min(keep_from[region_id], end.applied)
+            for borrower, wanted in zip(sources, loans, strict=True):
+                if wanted:
+                    ask(lender, WorkerStore.begin_loan, keep_from, wanted)
+                    while excerpts := ask(lender, WorkerStore.lend):
+                        ask(borrower, WorkerStore.borrow, lender.agent.store.label, excerpts)
 
     def close(self) -> None:
         """Stop the agents whose stores are not in use."""
@@ -222,7 +321,8 @@ def _find_workers(
                 else f"no Dask worker of {scheduler.address} can read it; "
                 f"{how_to_start(scheduler.address, missing_store.id)}"
             )
-            raise StoreFailedError(missing_store, UsageError(f"{missing_store.label}: {reason}"))
+            error = UsageError(f"{missing_store.label}: {reason}")
+            raise StoreFailedError(missing_store, error, has_no_worker=True)
         pause.wait(_PAUSE_SECONDS)
 
 
@@ -248,11 +348,13 @@ def open_source(
     options: SourceOptions,
     is_cancelled: Callable[[], bool],
     follows: Readers | None = None,
+    alone_because: str = "",
 ) -> RemoteSource:
     """Take a snapshot of a TiKV store on a Dask worker's machine, and return a proxy that reads it.
 
     Pass `follows` if other Dask workers already read this store for the backup. The new snapshot
-    must then hold the same data as the snapshot that they read.
+    must then hold the same data as the snapshot that they read. `RemoteSource` explains
+    `alone_because`.
 
     Raise UsageError if the data differs, or if the `--cluster` file has no path for this worker.
     """
@@ -266,7 +368,12 @@ def open_source(
         )
     agent = RemoteAgent(scheduler, worker, about, store, is_cancelled)
     try:
-        source = RemoteSource(agent, own)
+        try:
+            source = RemoteSource(agent, own, alone_because)
+        except (CorruptionError, SourceError) as e:
+            if agent.ask(WorkerStore.has_store_files, own.path):
+                raise
+            raise NotTheStoreError(str(e)) from None
         if follows is not None:
             source.follow(follows.first)
             if snapshot_mismatch := difference(source, follows.first, follows.chosen):

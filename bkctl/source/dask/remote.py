@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replica_choice import Choice
-from bkctl.errors import CancelledError, SourceError, UsageError, WorkerDiedError
+from bkctl.errors import CancelledError, WorkerDiedError
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.files.access import lets_group_read
 from bkctl.regions.plan import BackupRange
@@ -19,8 +19,8 @@ from bkctl.source.dask import bridge
 from bkctl.source.dask.cluster_file import ClusterStore
 from bkctl.source.dask.messages import Parcel, Question, Refused
 from bkctl.source.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
-from bkctl.source.dask.store import WorkerStore
-from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.dask.store import RemoteStoreFacts, WorkerStore
+from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import RangeJob
@@ -40,6 +40,7 @@ Pairs = list[tuple[bytes, bytes]]
 class RemoteAgent:
     """A handle on an agent: the bkctl process that reads a TiKV store on another machine.
 
+    - `prefix`: the start of a message about the store.
     - `writer`: a number that makes the names of this agent's backup files unique.
     - `first_worker`: the index of its first worker process among the processes of all agents.
     """
@@ -57,6 +58,7 @@ class RemoteAgent:
         If the agent fails to start, the first call of `ask` raises the error.
         """
         self.worker, self.store, self.host = worker, store, about.host
+        self.prefix = f"{store.name or f'{store.label} on {self.host}'}: "
         self.slots = worker.slots[store.id]
         self.writer = self.first_worker = 0
         self._scheduler, self._is_cancelled = scheduler, is_cancelled
@@ -85,7 +87,7 @@ class RemoteAgent:
                 f"{self.store.name}: the connection to its host was lost"
             ) from None
         if isinstance(answer, Refused):
-            error = answer.as_error(f"{self.store.name or f'{self.store.label} on {self.host}'}: ")
+            error = answer.as_error(self.prefix)
             raise ReaderLostError(str(error)) if isinstance(error, WorkerDiedError) else error
         found: _T = answer
         return found
@@ -140,15 +142,22 @@ class RemoteSource:
     lineage = None
     _is_lost = False
 
-    def __init__(self, agent: RemoteAgent, options: SourceOptions) -> None:
-        """Ask the remote agent to snapshot the store, and raise its error if that fails."""
+    def __init__(self, agent: RemoteAgent, options: SourceOptions, alone_because: str = "") -> None:
+        """Ask the remote agent to snapshot the store, and raise its error if that fails.
+
+        With `alone_because`, a damaged store is opened without its Raft log, and is then finished.
+        """
         self.agent, self.place = agent, agent.place
         # Warnings about the remote machine's key files are not forwarded.
         options = replace(options, warn=_ignore_warning)
-        self.has_log = agent.ask(WorkerStore.open, options, agent.place)
         self._decided: list[Mapping[int, int]] = []
         self._read: tuple[StoreIdent, tuple[ReplicaStatus, ...]] | None = None
-        self.is_finished = False
+        self.is_finished, self.has_log = bool(alone_because), False
+        if alone_because:
+            why = alone_because.removeprefix(agent.prefix)
+            self._take(agent.ask(WorkerStore.open_alone, options, agent.place, why))
+        else:
+            self.has_log = agent.ask(WorkerStore.open, options, agent.place)
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Return the store's identity and its latest replica statuses; may be called again."""
@@ -177,15 +186,19 @@ class RemoteSource:
         unexpected.
         """
         self.is_finished, self._read = True, None
-        facts = self._facts = self.agent.ask(WorkerStore.finish)
-        store = self.agent.store
-        if not store.name and facts.ident.store_id != store.id:
-            raise SourceError(
+        self._take(self.agent.ask(WorkerStore.finish))
+
+    def _take(self, facts: RemoteStoreFacts) -> None:
+        self._facts, store = facts, self.agent.store
+        # A store without a Raft log may have lost the record of its ID too.
+        is_unknown = facts.is_log_ignored and not facts.ident.store_id
+        if not (store.name or is_unknown) and facts.ident.store_id != store.id:
+            raise NotTheStoreError(
                 f"store {store.id} on {self.agent.host}: the directory holds the wrong "
                 f"store: {facts.path} is store {facts.ident.store_id}; correct the path in the "
                 "--cluster file"
             )
-        self.path = Path(f"{self.agent.host}:{facts.path}")
+        self.path = Path(f"{store.host or self.agent.host}:{facts.path}")
         self.ident, self.replica_statuses = facts.ident, facts.replica_statuses
         self.db_dir, self.blob_files = facts.db_dir, facts.blob_files
         self.is_live, self.is_encrypted = facts.is_live, facts.is_encrypted
@@ -252,15 +265,10 @@ class RemoteSource:
     def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
         return self.agent.ask(WorkerStore.find_changes, tuple(ranges), start_ts, end_ts)
 
-    def blocking_locks(self, spans: Sequence[tuple[bytes, bytes]], end_ts: int) -> Pairs:
+    def blocking_locks(
+        self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
+    ) -> list[tuple[Pairs, str]]:
         return self.agent.ask(WorkerStore.blocking_locks, spans, end_ts)
-
-    def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        raise UsageError(
-            f"cannot send the file {name} to a store on another machine: this operation "
-            "supports only local stores; run the backup on the store's machine without "
-            "--executor"
-        )
 
     def rest(self) -> None:
         """Do nothing: the remote process releases the store's idle resources itself."""

@@ -5,26 +5,29 @@ adapt jobs to it.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 from msgspec import Struct, structs
 
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
-from bkctl.errors import WorkerDiedError
+from bkctl.cluster.salvaged_stores import Inspection, open_alone, require_region_records
+from bkctl.errors import CorruptionError, WorkerDiedError
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch import unchanged_files as changes
 from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
 from bkctl.source.dispatch.unchanged_files import Changes
-from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.messages import BackupTask, RangeJob
 from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -32,6 +35,9 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.snapshot.space_guard import Needs, Release
 from bkctl.store.titan.manifest import BlobFileMeta
+
+if TYPE_CHECKING:
+    from bkctl.cluster.raft_log.excerpt import Excerpt, LogEnd
 
 
 class RemoteStoreFacts(Struct, frozen=True):
@@ -62,6 +68,7 @@ class WorkerStore:
     _replaying: AbstractContextManager[RaftReplayer | None]
     _replayer: RaftReplayer | None
     _watch: LockWatch
+    _loan: Iterator[list[Excerpt]]
 
     def __init__(self, is_cancelled: Callable[[], bool]) -> None:
         self._is_cancelled = is_cancelled
@@ -84,6 +91,35 @@ class WorkerStore:
         self._replayer = self._replaying.__enter__()
         return self._replayer is not None
 
+    def open_alone(self, options: SourceOptions, place: str, why: str) -> RemoteStoreFacts:
+        """Open only the KV RocksDB of a damaged store, instead of `open` and `finish`."""
+        self._place = place
+        self._source = open_alone(options, why, self._is_cancelled, check_store)
+        self._held.callback(self._source.close)
+        return self._facts()
+
+    def has_store_files(self, path: Path) -> bool:
+        return has_store_files(path)
+
+    def inspect(self, inspection: Inspection[Any]) -> Any:
+        return inspection(self._source, self._is_cancelled)
+
+    def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
+        assert self._replayer is not None
+        return self._replayer.log_ends()
+
+    def begin_loan(self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]) -> None:
+        """Start to lend Raft entries; call `lend` until it returns no more."""
+        assert self._replayer is not None
+        self._loan = self._replayer.lend(keep_from, wanted)
+
+    def lend(self) -> list[Excerpt]:
+        return next(self._loan, [])
+
+    def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
+        assert self._replayer is not None
+        self._replayer.borrow(lender, self._source.db_dir.parent, excerpts)
+
     def is_live(self) -> bool:
         return self._source.is_live
 
@@ -103,8 +139,13 @@ class WorkerStore:
             self._replayer.finish()
         self._replaying.__exit__(None, None, None)
         source.finish_opening()
-        if not source.options.point_in_time:
-            check_untracked_ssts(source)
+        check_store(source)
+        if source.options.salvages and self._replayer is not None:
+            require_region_records(source)
+        return self._facts()
+
+    def _facts(self) -> RemoteStoreFacts:
+        source = self._source
         return RemoteStoreFacts(
             ident=source.ident,
             path=source.path,
@@ -149,19 +190,32 @@ class WorkerStore:
 
     def blocking_locks(
         self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Return the transaction locks in the key ranges `spans` that block a read at `end_ts`.
+    ) -> list[tuple[list[tuple[bytes, bytes]], str]]:
+        """Return for each key range the transaction locks that block a read at `end_ts`.
 
         Each lock is a key-value pair of the lock column family. A transaction can have millions of
-        locks, so only its first in each key range is returned.
+        locks, so only its first is returned. With them comes the corruption that ended the list, or
+        "" if it is complete.
         """
-        found: dict[tuple[int, int, bytes], tuple[bytes, bytes]] = {}
-        for number, span in enumerate(spans):
-            for data_key, value in self._source.records("lock", *span):
-                lock = parse_lock(value)
-                if lock.blocks(decode_data_key(data_key), end_ts):
-                    found.setdefault((number, lock.start_ts, lock.primary), (data_key, value))
-        return list(found.values())
+        answers = []
+        for span in spans:
+            found: dict[tuple[int, bytes], tuple[bytes, bytes]] = {}
+            error = ""
+            try:
+                for data_key, value in self._source.records("lock", *span):
+                    with suppress(CorruptionError):  # The scan of the range reports this key.
+                        lock = parse_lock(value)
+                        if lock.blocks(decode_data_key(data_key), end_ts):
+                            found.setdefault((lock.start_ts, lock.primary), (data_key, value))
+            except CorruptionError as e:
+                error = str(e)
+            answers.append((list(found.values()), error))
+        return answers
+
+    def undecided_keys(self, job: RangeJob) -> list[KeyRange]:
+        """Return the keys in the job's ranges whose locks `job.decided` does not resolve."""
+        task = self._local_task(job.task, job.ranges[0][1].view)
+        return list_undecided_keys(structs.replace(job, task=task), self._is_cancelled)
 
     def owns_file(self, path: Path) -> bool:
         """Return whether this machine has a file at `path` that belongs to this process's user."""
@@ -172,7 +226,7 @@ class WorkerStore:
 
     def receive_file(self, path: Path, content: bytes) -> None:
         """Keep a copy of the coordinator's file `path`, for tasks that refer to that path."""
-        self._received[path] = self._source.add_file(f"shared-{len(self._received)}", [content])
+        self._received[path] = self._source.add_file(f"shared-{uuid4().hex}", [content])
 
     def localise(self, job: RangeJob | StoreJob) -> RangeJob | StoreJob:
         """Return a copy of a backup job whose paths are valid on this machine.

@@ -6,21 +6,26 @@ Stores are opened, and ranges are read, on the machine that has the store
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 from msgspec import Struct
 
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.stores import Stores
+from bkctl.errors import SourceError
 from bkctl.mvcc.scan.lock_watch import Watch
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import BackupTask
 from bkctl.store.open_store import SourceOptions
+
+
+class NotTheStoreError(SourceError):
+    """A directory holds no store or another one, which is a mistake and not damage."""
 
 
 class StoreJob(Struct, frozen=True):
@@ -65,14 +70,6 @@ class Runner(Protocol):
         """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
-@runtime_checkable
-class ExcludesStores(Protocol):
-    """An executor that can open the stores of a cluster without one of them."""
-
-    def without_store(self, source: OpenStore) -> AbstractContextManager[None]:
-        """Return a context manager within which `open_stores` leaves out the store `source`."""
-
-
 class Executor(Runner, Protocol):
     """An interface that opens TiKV stores and runs backup jobs on them, locally or on other
     machines.
@@ -85,6 +82,12 @@ class Executor(Runner, Protocol):
 
     def share_file(self, path: Path) -> None:
         """Make a file of this machine available to the tasks that have its path in a field."""
+
+    def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
+        """Create a temporary file for the tasks that have the returned path in a field.
+
+        It lasts as long as `stores`, and is not written in plaintext if a store is encrypted.
+        """
 
     def open_stores(
         self,
@@ -145,6 +148,11 @@ class Executor(Runner, Protocol):
         `routes` says which store to consult for a transaction, by the key range of its primary key.
         It is given only for an offline cluster, and is None for a running one.
         """
+
+    def find_undecided_keys(
+        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+    ) -> list[KeyRange]:
+        """Return the keys in `ranges` whose locks cannot be resolved, after `route_locks`."""
 
     def dismiss(self) -> None:
         """Let the workers exit because no more jobs will be submitted, without waiting for them."""

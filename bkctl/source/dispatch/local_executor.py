@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,15 +14,18 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.salvaged_stores import open_salvaged_stores
 from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.mvcc.scan.lock_watch import LockWatch
+from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
 from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES
 from bkctl.source.worker.key_routes import encode_routes
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import BackupTask, RangeJob
 from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.probe_process import reader_death_error
 
 
 def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
@@ -44,6 +47,32 @@ def check_store(source: RaftSource) -> None:
     """Raise CorruptionError if an open store has data that its MANIFEST does not list."""
     if not source.options.point_in_time:
         check_untracked_ssts(source)
+
+
+def has_store_files(path: Path) -> bool:
+    """Return whether a path is a store, however damaged, and not a mistake in the command."""
+    return any(
+        any(folder.glob(pattern))
+        for folder in (path / "db", path)
+        for pattern in ("*.sst", "MANIFEST-*", "OPTIONS-*")
+    )
+
+
+def list_undecided_keys(job: RangeJob, is_cancelled: Callable[[], bool]) -> list[KeyRange]:
+    """Return the keys in the job's ranges whose locks cannot be resolved, from a subprocess."""
+    helper = Helper(_lock_finder, "salvage", is_cancelled)
+    try:
+        return [keys for batch in helper.ask(job) for keys in batch]
+    except HelperDiedError as e:
+        raise reader_death_error(job.task.views[job.ranges[0][1].view].source, e) from None
+    finally:
+        helper.close()
+
+
+def _lock_finder() -> Callable[[RangeJob], Iterator[list[KeyRange]]]:
+    from bkctl.source.worker.undecided_locks import find_undecided_locks
+
+    return find_undecided_locks
 
 
 class LocalExecutor:
@@ -85,6 +114,10 @@ class LocalExecutor:
 
     def share_file(self, path: Path) -> None:
         """Do nothing, because local workers can read the file where it is."""
+
+    def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
+        own = [source for source in stores.sources if isinstance(source, RaftSource)]
+        return next((each for each in own if each.is_encrypted), own[0]).add_file(name, content)
 
     def open_stores(
         self,
@@ -155,9 +188,12 @@ class LocalExecutor:
         """
         if routes is None:
             return task
-        # Keys of an encrypted store must not be written to a plaintext file.
-        keeper = next((source for source in stores.sources if source.is_encrypted), stores.first)
-        return replace(task, routes=keeper.add_file(ROUTES, encode_routes(routes)))
+        return replace(task, routes=self.add_file(stores, ROUTES, encode_routes(routes)))
+
+    def find_undecided_keys(
+        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+    ) -> list[KeyRange]:
+        return list_undecided_keys(RangeJob(task, tuple(enumerate(ranges))), is_cancelled)
 
     def dismiss(self) -> None:
         self.pool.dismiss()

@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, ClusterError
-from bkctl.mvcc.format.lock import LOCK_REMEDY
+from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
 from bkctl.process.events import Routine
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import Again, IsDue, Timeout, wait_for_locks
@@ -146,8 +146,7 @@ class AskCluster(Struct, frozen=True):
         message = (
             f"key is locked: key {stays.key.hex().upper()}, primary "
             f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; use "
-            "--wait-locks to wait for the transaction, or back up with an --end-ts earlier than "
-            "its start_ts"
+            f"--wait-locks to wait for the transaction; {EARLIER_END_TS}"
         )
         return replace(failure, message=message, is_held=True)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.cluster.regions import RecordSource
 from bkctl.regions.region_map import RegionMap, Skipped
@@ -17,6 +18,9 @@ from bkctl.source.model.scope import Scope
 from bkctl.store.open_store import SourceOptions
 
 if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from bkctl.cluster.stores import Stores
     from bkctl.source.gc_hold import GcHold
 
 RegionMapLoader = Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]
@@ -48,6 +52,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
 
     - `wait_locks`: how long to retry locked key ranges.
     - `resolve_locks`: resolve locks from the transaction status in the store, as TiKV would.
+    - `resolves_if_stopped`: turn on `resolve_locks` if all stores turn out to be stopped.
     - `cluster`: the running cluster, which is asked to resolve the other locks.
 
     Parallelism:
@@ -73,7 +78,14 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     gc_hold: GcHold | None = None
     wait_locks: Timeout | None = None
     resolve_locks: bool = False
+    resolves_if_stopped: bool = False
     cluster: OnlineCluster | None = None
     jobs: int = 1
     piece_size: int = MIN_PIECE_SIZE
     batch_size: int | None = None
+
+    def for_stores(self, stores: Stores) -> Self:
+        """Return the request with the defaults that depend on the opened stores."""
+        if self.resolves_if_stopped and not any(each.is_live for each in stores.sources):
+            return replace(self, resolve_locks=True)
+        return self

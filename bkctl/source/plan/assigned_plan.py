@@ -51,7 +51,7 @@ def refuse_doubtful(plan: Plan, assignment: Assignment) -> Iterator[Mismatch]:
 
 NO_REPLICA = (
     "no other store has a current, undamaged replica of these keys. Run bkctl doctor with the same "
-    "--db for details, or add --skip-damaged to save what can be read"
+    "--db or --topology for details, or add --skip-damaged to save what can be read"
 )
 
 
@@ -74,6 +74,6 @@ def describe_repairs(assignment: Assignment) -> tuple[str, ...]:
         if len(reasons) > _MAX_REASONS:
             messages.append(
                 f"store {store.path} is damaged in {len(reasons) - _MAX_REASONS:,} more places; "
-                f"bkctl doctor --db {store.path} lists them"
+                "bkctl doctor lists them"
             )
     return tuple(messages)

@@ -12,6 +12,7 @@ A Region that has no Raft quorum because of the damage has no replica of the fir
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,12 +25,7 @@ from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.key_lookup import KeyReasons, overlapping
-from bkctl.source.plan.store_losses import (
-    find_losses,
-    find_uncertain,
-    incomplete_keys,
-    touched_keys,
-)
+from bkctl.source.plan.store_losses import find_damage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 if TYPE_CHECKING:
@@ -119,38 +115,31 @@ class _Assigner:
         self, stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]
     ) -> None:
         self._stores, self._scope = stores, scope
+        found = stores.inspect(partial(find_damage, scope), is_cancelled)
+        damage = [each.prefixed(start) for each, start in zip(found, stores.prefixes, strict=True)]
         self._findings = [
-            StoreFindings(
-                source.options.path,
-                source.ident,
-                lost=disjoint_lost_keys(find_losses(scope, source, is_cancelled), ALL_KEYS),
-                uncertain=disjoint_lost_keys(find_uncertain(scope, source), ALL_KEYS),
-                repairs=tuple(source.damage.repairs),
-                faults=(
-                    *dict.fromkeys(each.why for each in source.lost),
-                    *(each.trouble for each in source.replica_statuses if each.trouble),
-                ),
-            )
-            for source in stores.own
+            StoreFindings(path, source.ident, "", own.lost, own.uncertain, own.repairs, own.faults)
+            for path, source, own in zip(stores.paths, stores.sources, damage, strict=True)
         ]
+        self._doubts = [each.doubts for each in damage]
         self._lost_in = [_keys_of(each.lost) for each in self._findings]
         self._unsure_in = [_keys_of(each.uncertain) for each in self._findings]
         self._why_lost = [KeyReasons(each.lost) for each in self._findings]
         self._why_unsure = [KeyReasons(each.uncertain) for each in self._findings]
-        self._touched_in = [touched_keys(scope, source) for source in stores.own]
-        self._incomplete_in = [incomplete_keys(scope, source) for source in stores.own]
+        self._touched_in = [each.touched for each in damage]
+        self._incomplete_in = [each.incomplete for each in damage]
         self._statuses = [
             {status.region_id: status for status in source.replica_statuses}
-            for source in stores.own[: stores.elected]
+            for source in stores.sources[: stores.elected]
         ]
         self._pieces: Sequence[KeyRange] = ALL_KEYS.ranges
         self._replicas_at: list[list[_Replica]] | None = None
-        self._moved: list[list[KeyRange]] = [[] for _ in stores.own]
-        self._current: list[list[KeyRange]] = [[] for _ in stores.own]
+        self._moved: list[list[KeyRange]] = [[] for _ in stores.sources]
+        self._current: list[list[KeyRange]] = [[] for _ in stores.sources]
         self._lost: list[UncoveredKeys] = []
         self._uncertain: list[UncoveredKeys] = []
         self._absent = [each.error for each in stores.left_out]
-        self._absent += (each.damage.uncertain[-1].why for each in stores.own[stores.elected :])
+        self._absent += (each[-1] for each in self._doubts[stores.elected :])
 
     def assign(self) -> Assignment:
         stores = self._stores
@@ -209,15 +198,15 @@ class _Assigner:
         if choice.is_troubled:
             return choice.unfit
         causes, present, damaged = list(self._absent), set(), set()
-        for source, statuses in zip(self._stores.own, self._statuses, strict=False):
+        for number, statuses in enumerate(self._statuses):
             status = statuses.get(choice.region_id)
-            store_id = source.ident.store_id
+            store_id = self._stores.sources[number].ident.store_id
             if status is not None and status.trouble:
-                causes.append(status.trouble)
+                causes.append(self._stores.prefixes[number] + status.trouble)
                 damaged.add(store_id)
-            elif source.damage.uncertain and (status is None or not status.last_term):
+            elif self._doubts[number] and (status is None or not status.last_term):
                 # The replica may have been lost, instead of not having been created yet.
-                causes.append(source.damage.uncertain[0].why)
+                causes.append(self._doubts[number][0])
                 damaged.add(store_id)
             else:
                 present.add(store_id)
@@ -288,7 +277,7 @@ class _Assigner:
                 return
             if taken := take(number, _minus(held, self._lost_in[number])):
                 own = self._why_unsure[number].of(taken.ranges)
-                path = self._stores.own[number].path
+                path = self._stores.sources[number].path
                 older = [
                     UncoveredKeys(e.keys, 0, f"{e.reason}; read from {path}, which may be behind")
                     for e in damage
@@ -309,7 +298,7 @@ class _Assigner:
                 found.append(((status.version, status.applied_to, -number), number, held))
         for _, number, held in sorted(found, key=lambda each: each[0], reverse=True):
             yield number, held
-        for number in range(self._stores.elected, len(self._stores.own)):
+        for number in range(self._stores.elected, len(self._stores.sources)):
             yield number, keys
         for number, statuses in enumerate(self._statuses):
             if region_id not in statuses:  # Its record of the Region may be what was lost.

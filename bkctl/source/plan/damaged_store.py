@@ -18,10 +18,9 @@ from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from bkctl.cluster.stores import Stores
+    from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.context import Reading
     from bkctl.source.model.range_progress import Span
-    from bkctl.source.model.scope import Scope
     from bkctl.source.plan.build_plan import CheckedPlan
 
 
@@ -57,13 +56,8 @@ def digest_of_keys(lost: Iterable[UncoveredKeys]) -> str:
     return digest.hexdigest()[:16]
 
 
-def hide(lost: Iterable[Span], scope: Scope, stores: Stores, name: str = "hidden") -> Path:
-    """Write the key ranges `lost` to corruption to a file, so that workers skip them.
-
-    Return the path of the file, which is added to a store snapshot.
-    """
+def hide(lost: Iterable[Span], job: Reading, executor: Executor, name: str = "hidden") -> Path:
+    """Write the key ranges `lost` to a file, so that workers skip them; return the file's path."""
     from bkctl.store.scan.excluded_keys import HiddenKeys
 
-    # Keys of an encrypted store must not be written to a plaintext file.
-    source = next((each for each in stores.sources if each.is_encrypted), stores.first)
-    return source.add_file(name, HiddenKeys(lost, scope.families).write())
+    return executor.add_file(job.stores, name, HiddenKeys(lost, job.scope.families).write())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -79,13 +78,9 @@ def open_request(
     return stores
 
 
-def can_repair(request: SourceRequest, executor: Executor) -> bool:
+def can_repair(request: SourceRequest) -> bool:
     """Return whether opening the stores again in salvage mode may get around corruption."""
-    # Imported late, because it loads NumPy.
-    from bkctl.source.dispatch.local_executor import LocalExecutor
-
-    is_salvaging = request.repairs or request.source.salvages
-    return bool(request.others) and isinstance(executor, LocalExecutor) and not is_salvaging
+    return bool(request.others) and not (request.repairs or request.source.salvages)
 
 
 def _open_or_repair(
@@ -93,6 +88,8 @@ def _open_or_repair(
 ) -> Stores:
     """Open the stores; if one of several cannot be read, open them again in salvage mode."""
     from bkctl.cluster.salvaged_stores import NoStoreError
+    from bkctl.source.dispatch.executor import NotTheStoreError
+    from bkctl.source.dispatch.local_executor import LocalExecutor, has_store_files
 
     options = (request.source, *request.others)
 
@@ -104,7 +101,7 @@ def _open_or_repair(
             allow_minority=request.allow_minority,
         )
 
-    if not can_repair(request, executor):
+    if not can_repair(request):
         return opened(repairs=request.repairs)
     try:
         with ExitStack() as stack:
@@ -112,8 +109,11 @@ def _open_or_repair(
             if not _is_blocked_by_raft_logs(stores):
                 stack.pop_all()
                 return stores
+    except NotTheStoreError:
+        raise
     except (CorruptionError, SourceError, AccessError) as e:
-        if not all(_has_store_files(each.path) for each in options):
+        is_local = isinstance(executor, LocalExecutor)
+        if is_local and not all(has_store_files(each.path) for each in options):
             raise
         try:
             return opened(repairs=True)
@@ -127,15 +127,6 @@ def _is_blocked_by_raft_logs(stores: Stores) -> bool:
     statuses = (status for source in stores.sources for status in source.replica_statuses)
     return any(each.trouble for each in statuses) and bool(
         stores.regions and stores.regions.refused
-    )
-
-
-def _has_store_files(path: Path) -> bool:
-    """Return whether a path is a store, however damaged, and not a mistake in the command."""
-    return any(
-        any(folder.glob(pattern))
-        for folder in (path / "db", path)
-        for pattern in ("*.sst", "MANIFEST-*", "OPTIONS-*")
     )
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
@@ -15,12 +18,57 @@ from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
+    from bkctl.cluster.replayed_store import RaftSource
     from bkctl.mvcc.check.lost_keys import Interval
     from bkctl.mvcc.check.lost_values import LostValues
     from bkctl.source.model.scope import Scope
     from bkctl.store.datadir.damage import UncertainKeys
     from bkctl.store.open_store import Source
     from bkctl.store.snapshot.damaged_files import LostKeys
+
+
+class StoreDamage(Struct, frozen=True):
+    """All that the assignment of keys needs to know about the damage in one store.
+
+    `touched` and `incomplete` are the results of `touched_keys` and `incomplete_keys`. `doubts` are
+    the reasons for uncertainty, in the order in which they were found. `StoreFindings` describes
+    the other fields.
+    """
+
+    lost: tuple[UncoveredKeys, ...]
+    uncertain: tuple[UncoveredKeys, ...]
+    touched: KeySet
+    incomplete: KeySet
+    repairs: tuple[str, ...]
+    faults: tuple[str, ...]
+    doubts: tuple[str, ...]
+
+    def prefixed(self, prefix: str) -> StoreDamage:
+        """Return the damage with `prefix` at the start of every message."""
+        return replace(
+            self,
+            lost=tuple(replace(e, reason=prefix + e.reason) for e in self.lost),
+            uncertain=tuple(replace(e, reason=prefix + e.reason) for e in self.uncertain),
+            repairs=tuple(prefix + each for each in self.repairs),
+            faults=tuple(prefix + each for each in self.faults),
+            doubts=tuple(prefix + each for each in self.doubts),
+        )
+
+
+def find_damage(scope: Scope, source: RaftSource, is_cancelled: Callable[[], bool]) -> StoreDamage:
+    """Return the damage in a store; this runs on the store's machine."""
+    return StoreDamage(
+        disjoint_lost_keys(find_losses(scope, source, is_cancelled), ALL_KEYS),
+        disjoint_lost_keys(find_uncertain(scope, source), ALL_KEYS),
+        touched_keys(scope, source),
+        incomplete_keys(scope, source),
+        tuple(source.damage.repairs),
+        (
+            *dict.fromkeys(each.why for each in source.lost),
+            *(each.trouble for each in source.replica_statuses if each.trouble),
+        ),
+        tuple(each.why for each in source.damage.uncertain),
+    )
 
 
 def find_uncertain(scope: Scope, source: Source) -> tuple[UncoveredKeys, ...]:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, LowSpaceError, ShortageError
-from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
@@ -18,8 +17,7 @@ from bkctl.source.model.range_progress import keys_span
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.scan.retry import ranges_of, retry_failures
 from bkctl.source.scan.snapshots import scan_once
-from bkctl.source.worker.messages import BackupTask, RangeJob
-from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.source.worker.messages import BackupTask
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
@@ -40,7 +38,7 @@ def omit_unreadable_keys(
 ) -> RunResult:
     """Retry the failed ranges without the keys that caused the failures, which are then lost."""
     undecided = _OmitUndecided(job, task, read, context)
-    corrupt = _OmitFailedKeys(undecided.again, with_locked=job.request.resolve_locks)
+    corrupt = _OmitFailedKeys(undecided.again, with_locked=_omits_locked_keys(job))
     return retry_failures(result, (undecided, corrupt))
 
 
@@ -53,8 +51,14 @@ def has_unreadable_keys(job: Reading, result: RunResult) -> bool:
     """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
     if not job.request.source.salvages or job.may_omit or result.cancelled:
         return False
-    kinds = {CorruptionError.kind, *([LOCKED] if job.request.resolve_locks else [])}
+    kinds = {CorruptionError.kind, *([LOCKED] if _omits_locked_keys(job) else [])}
     return bool(result.failures) and all(each.kind in kinds for each in result.failures)
+
+
+def _omits_locked_keys(job: Reading) -> bool:
+    """Return whether a lock that stays unresolved is a loss, because no cluster will resolve it."""
+    is_running = any(source.is_live for source in job.stores.sources)
+    return job.request.resolve_locks and not (is_running and job.request.cluster)
 
 
 class _OmitUndecided:
@@ -62,7 +66,7 @@ class _OmitUndecided:
 
     def __init__(self, job: Reading, task: BackupTask, read: ReadPlan, context: RunContext) -> None:
         self._job, self._task, self._read, self._context = job, task, read, context
-        self._is_open = job.request.resolve_locks
+        self._is_open = _omits_locked_keys(job)
 
     def again(self, ranges: list[BackupRange]) -> RunResult:
         """Scan `ranges` in the same snapshots, without the keys that have been omitted."""
@@ -73,39 +77,20 @@ class _OmitUndecided:
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         self._is_open, job, locked = False, self._job, ranges_of(failed)
+        executor = self._context.executor
         known = KeySet.of(each.keys for each in self._read.lost)
         try:
-            found = _undecided_keys(locked, self._task, self._context.is_cancelled)
+            found = executor.find_undecided_keys(self._task, locked, self._context.is_cancelled)
         except LowSpaceError as e:  # Files have been written, so the run cannot start over.
             raise ShortageError(f"{e}; continue with --resume") from None
-        lost = [each for each in found if not known.has(each.keys)]
+        lost = [UncoveredKeys(keys, 0, _UNDECIDED) for keys in found if not known.has(keys)]
         hidden = known | KeySet.of(each.keys for each in lost)
         spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
         # A checkpoint cannot list the omitted keys, so a resumed run has to find them again.
-        path = hide(spans, job.scope, job.stores, "undecided")
+        path = hide(spans, job, executor, "undecided")
         self._task = replace(self._task, hidden=path, writes_checkpoints=False)
         result = self.again(locked)
         return replace(result, lost=[*lost, *result.lost])
-
-
-def _undecided_keys(
-    locked: Sequence[BackupRange], task: BackupTask, is_cancelled: Callable[[], bool]
-) -> list[UncoveredKeys]:
-    """Return every key in the `locked` ranges whose transaction has an unknown outcome."""
-    helper = Helper(_lock_finder, "salvage", is_cancelled)
-    try:
-        batches = helper.ask(RangeJob(task, tuple(enumerate(locked))))
-        return [UncoveredKeys(keys, 0, _UNDECIDED) for batch in batches for keys in batch]
-    except HelperDiedError as e:
-        raise reader_death_error(task.views[locked[0].view].source, e) from None
-    finally:
-        helper.close()
-
-
-def _lock_finder() -> Callable[[RangeJob], Iterator[list[KeyRange]]]:
-    from bkctl.source.worker.undecided_locks import find_undecided_locks
-
-    return find_undecided_locks
 
 
 class _OmitFailedKeys:

@@ -11,10 +11,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.scan.lock_watch import LockQuery, Watch
-from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.executor import ExcludesStores
 from bkctl.source.dispatch.lock_retry import LOCKED, Timeout, wait_for_locks
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.resolve_locks import AskCluster, resolve_locks
@@ -44,11 +42,8 @@ def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Rem
     if renews:
         renewals = Renewals(context.notify, has_plain_keys=job.scope.has_plain_keys)
         remedies.append(NewSnapshots(partial(_rescan_finer, rescan), renewals))
-    if isinstance(context.executor, ExcludesStores) and len(job.stores.sources) > 1:
-        views = range(len(job.stores.sources))
-        remedies += (_WithoutStore(rescan, context.executor, view) for view in views)
     remedies += (_OtherHosts(rescan), _LockWait(rescan))
-    if not is_salvaged and can_repair(job.request, context.executor):
+    if not is_salvaged and can_repair(job.request):
         remedies.append(_Repair(rescan))
     return remedies
 
@@ -86,35 +81,6 @@ class _Repair:
         job = self._rescan.job
         self._rescan.job = replace(job, request=replace(job.request, repairs=True))
         return self._rescan(ranges_of(failed))
-
-
-class _WithoutStore:
-    """Reads the ranges that are corrupt in one remote store from the other stores."""
-
-    def __init__(self, rescan: Rescan, executor: ExcludesStores, view: int) -> None:
-        self._rescan, self._executor, self._view = rescan, executor, view
-        self._is_used = False
-
-    def treats(self, failure: RangeFailure) -> bool:
-        is_here = (failure.kind, failure.backup_range.view) == (CorruptionError.kind, self._view)
-        return is_here and not self._is_used
-
-    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
-        self._is_used, job = True, self._rescan.job
-        # The report could not list a Region whose quorum is lost only in a retry.
-        with_quorum = replace(job, request=replace(job.request, allow_minority=False))
-        with self._executor.without_store(job.stores.sources[self._view]):
-            result = replace(self._rescan, job=with_quorum)(ranges_of(failed))
-        result.failures = [
-            replace(each, kind=CorruptionError.kind, message=f"{failed[0].message}; {each.message}")
-            if each.kind == NOT_LEADER
-            else each
-            for each in result.failures
-        ]
-        result.repairs += (
-            f"{each.message}; the range was read again without this store" for each in failed
-        )
-        return result
 
 
 class _LockWait:

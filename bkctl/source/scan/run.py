@@ -65,7 +65,7 @@ def scan_plan(
         task = replace(task, most_segments=max(1, _SEGMENTS // count))
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
-            task = replace(task, hidden=hide(lost, scope, job.stores))
+            task = replace(task, hidden=hide(lost, job, context.executor))
         result, task = _scan_first(job, task, ranges, context, read)
         again = partial(scan_once, job, task, context=context)
         result = retry_failures(result, other_replicas(read.current, again))

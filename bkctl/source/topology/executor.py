@@ -10,12 +10,11 @@ from uuid import uuid4
 
 from msgspec import Struct
 
-from bkctl.cluster.open_store import OpenStore
 from bkctl.errors import BkctlError, WorkerDiedError, missing_library
 from bkctl.source.dask.cluster_file import ClusterStore, Place
 from bkctl.source.dask.executor import DaskExecutor
 from bkctl.source.dask.open_stores import Readers, StoreFailedError
-from bkctl.source.dask.remote import RemoteAgent, RemoteSource
+from bkctl.source.dask.remote import RemoteAgent
 from bkctl.source.dask.scheduler import RESOURCE, Scheduler, import_dask
 from bkctl.source.dask.store import WorkerStore
 from bkctl.source.topology.login import Login
@@ -40,13 +39,15 @@ class RemoteCluster(Struct, frozen=True):
     """A TiUP cluster whose stores are read on their own hosts.
 
     `jobs` is the number of worker processes per store. If it is None, a host's stores share a
-    quarter of its CPU cores, which leaves the rest to TiKV.
+    quarter of its CPU cores, which leaves the rest to TiKV. `quorum_hint` names the skipped stores
+    that may have the votes that a Region lacks.
     """
 
     topology: Topology
     login: Login
     jobs: int | None = None
     work_dir: Path | None = None
+    quorum_hint: str = ""
 
     @property
     def paths(self) -> list[Path]:
@@ -61,8 +62,9 @@ class RemoteCluster(Struct, frozen=True):
 class TopologyExecutor(DaskExecutor):
     """A Dask executor whose workers bkctl has started itself.
 
-    A store that cannot be read is left out with a warning; replica selection then refuses any
-    Region without a quorum. A directory that a host cannot use directly is relayed over SSH.
+    A store that cannot be reached is left out with a warning; replica selection then refuses any
+    Region without a quorum. So is a damaged store that no quorum needs. A directory
+    that a host cannot use directly is relayed over SSH.
     """
 
     reaches_local_files = True
@@ -74,29 +76,16 @@ class TopologyExecutor(DaskExecutor):
         stores: Sequence[ClusterStore],
         relay: RelayServer,
         warn: Callable[[str], None],
+        quorum_hint: str = "",
     ) -> None:
         super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
+        self._quorum_hint = quorum_hint
         self._relay, self._warn = relay, warn
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
 
-    def _leave_out(self, failed: StoreFailedError) -> bool:
-        if len(self._stores) == 1:
-            return False
-        self._stores = [store for store in self._stores if store is not failed.store]
+    def _report_left_out(self, failed: StoreFailedError) -> None:
         self._warn(f"{failed.cause}; continuing without this store")
-        return True
-
-    @contextlib.contextmanager
-    def without_store(self, source: OpenStore) -> Iterator[None]:
-        """Leave out the store `source` whenever stores are opened inside the `with` statement."""
-        assert isinstance(source, RemoteSource)
-        before, excluded = self._stores, source.agent.store
-        self._stores = [store for store in before if store is not excluded] or before
-        try:
-            yield
-        finally:
-            self._stores = [each for each in before if each is excluded or each in self._stores]
 
     def _no_worker_message(self, own: Readers) -> str:
         message = f"{own.store.label}: the process that read the store was lost ({own.loss_reason})"
@@ -150,7 +139,7 @@ def topology_executor(
         raise missing_library("--topology", "asyncssh>=2.19") from None
     hosts, scheme = cluster.topology.hosts, "" if storage is None else storage.scheme
     pairs = [(host, instance) for host in hosts for instance in host.instances]
-    stores = {pair: _store(number, pair[1]) for number, pair in enumerate(pairs, 1)}
+    stores = {pair: _store(number, *pair) for number, pair in enumerate(pairs, 1)}
 
     def resources(host: Host, cores: int) -> dict[str, int]:
         default = min(_MAX_DEFAULT_JOBS, cores // 4 // len(host.instances))
@@ -177,9 +166,9 @@ def topology_executor(
             warn(f"{message}; continuing without its stores")
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
-        yield TopologyExecutor(scheduler, up, relay, warn)
+        yield TopologyExecutor(scheduler, up, relay, warn, cluster.quorum_hint)
 
 
-def _store(number: int, instance: Instance) -> ClusterStore:
+def _store(number: int, host: Host, instance: Instance) -> ClusterStore:
     place = Place("*", {"path": instance.data_dir})
-    return ClusterStore(number, (place,), f"TiKV {instance.address}")
+    return ClusterStore(number, (place,), f"TiKV {instance.address}", host.name)

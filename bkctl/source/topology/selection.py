@@ -57,6 +57,20 @@ def select_instances(
     return structs.replace(topology, hosts=tuple(host for host in hosts if host.instances))
 
 
+def quorum_hint(listed: Topology, selected: Topology) -> str:
+    """Return what a refusal for a missing quorum adds about the skipped offline stores, or ""."""
+    kept = {each.address for host in selected.hosts for each in host.instances}
+    instances = (each for host in listed.hosts for each in host.instances)
+    skipped = [each.address for each in instances if each.is_offline and each.address not in kept]
+    if not skipped:
+        return ""
+    return (
+        f"TiKV {', '.join(skipped[:_MAX_NAMES_SHOWN])} was skipped as offline: true, but may still "
+        "have replicas if PD was down before it had moved them; to read it, remove that mark in a "
+        f"copy of {listed.path} and its directory, and pass the copy to --topology"
+    )
+
+
 def _excluded_names(topology: Topology, values: Sequence[str]) -> set[str]:
     names = {name.strip().lower() for value in values for name in value.split(",")} - {""}
     known = {

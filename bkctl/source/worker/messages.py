@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.entries.entry_batch import EntryBatch
-    from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
+    from bkctl.mvcc.format.lock import BlockingLock, DecidedLock, UnreadableStatus
     from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
@@ -241,7 +241,7 @@ class RangeJob(Struct, frozen=True):
 
     task: BackupTask
     ranges: tuple[tuple[int, BackupRange], ...]
-    decided: tuple[DecidedLock, ...] | None = None
+    decided: tuple[DecidedLock | UnreadableStatus, ...] | None = None
 
 
 class RangeStarted(Struct, frozen=True):

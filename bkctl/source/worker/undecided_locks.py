@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import cache
 from itertools import count, islice
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import decode_data_key, encode_ts
 from bkctl.mvcc.format.lock import parse_lock
-from bkctl.mvcc.scan.lock_resolution import LockDecider
+from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.worker.key_routes import Routes
@@ -25,26 +26,30 @@ def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
     """Yield, in batches, the raw user keys in the job's ranges that such a lock blocks."""
     task = job.task
     with ExitStack() as stack:
-        stores = [
-            stack.enter_context(closing(open_database(view.deciding_dir, view.source)))
-            for view in task.views
-        ]
+
+        @cache
+        def store(number: int) -> Database:
+            view = task.views[number]
+            return stack.enter_context(closing(open_database(view.deciding_dir, view.source)))
+
         routes = Routes(()) if task.routes is None else Routes.read(task.routes)
 
         def home(raw_key: bytes) -> Database | None:
             number = routes.view_of(raw_key)
-            return None if number is None else stores[number]
+            return None if number is None else store(number)
 
-        decider = LockDecider(lambda: stores, home)
+        decider: Decider = LockDecider(lambda: map(store, range(len(task.views))), home)
+        if job.decided is not None:  # The other stores are on other machines.
+            decider = DecidedLocks(job.decided)
         numbers = count()
         for _, brange in job.ranges:
-            runs = _undecided_runs(stores[brange.view], brange, task.end_ts, decider, numbers)
+            runs = _undecided_runs(store(brange.view), brange, task.end_ts, decider, numbers)
             while batch := list(islice(runs, _BATCH)):
                 yield batch
 
 
 def _undecided_runs(
-    store: Database, brange: BackupRange, end_ts: int, decider: LockDecider, numbers: Iterator[int]
+    store: Database, brange: BackupRange, end_ts: int, decider: Decider, numbers: Iterator[int]
 ) -> Iterator[KeyRange]:
     """Yield the blocked keys of a range, which `numbers` counts.
 

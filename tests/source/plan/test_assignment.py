@@ -32,14 +32,20 @@ ROWS = {key: b"value of " + key for key in KEYS}
 END_TS = 1000
 
 
-def make_stores(folder: Path, *extra: dict[tuple[str, bytes], bytes]) -> list[Path]:
-    """Create three replicas of ROWS, with a block for each record and `extra` records by store."""
+def make_stores(
+    folder: Path, *extra: dict[tuple[str, bytes], bytes], logs=([(6, None)],) * 3
+) -> list[Path]:
+    """Create three replicas of ROWS, with a block for each record and `extra` records by store.
+
+    `logs` has the committed Raft entries of each store, from index 6 on.
+    """
     table, options = BlockBasedOptions(), Options(raw_mode=True)
     table.set_block_size(1)
     options.set_block_based_table_factory(table)
     options.create_missing_column_families(True)
     for number in (1, 2, 3):
-        left = left_of(folder / "stores", number, region_of(*VOTERS), [(6, None)], commit=6)
+        log = logs[number - 1]
+        left = left_of(folder / "stores", number, region_of(*VOTERS), log, commit=5 + len(log))
         records = dict(left.records)
         for key, value in ROWS.items():
             records["write", versioned_key(key, 20)] = b"P\x0a"

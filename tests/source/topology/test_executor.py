@@ -22,7 +22,7 @@ from bkctl.source.topology import executor
 from tests.docs.host import make_dead_cluster
 from tests.source.dask.machines import await_that
 from tests.source.dask.stores import figures, window_options
-from tests.source.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
+from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
 from tests.support.ssh_hosts import SshHosts
@@ -222,17 +222,6 @@ def test_a_host_that_dies_during_planning_is_left_out(hosts, tmp_path, monkeypat
     done = run(hosts, "backup", "--storage", tmp_path / "to", *options, "--json")
     assert (done.code, done.document["total_kvs"]) == (0, len(KEYS)), done.stderr
     assert "its host was lost; continuing without this store" in done.stderr
-
-
-def test_a_corrupt_range_is_read_from_the_other_stores(hosts, tmp_path, monkeypatch):
-    stores = make_stores(tmp_path)
-    file = corrupt(stores[0], "write", KEYS[3])
-    monkeypatch.setattr(open_stores, "spread_over_stores", lambda choices, *_: choices)
-    hosts.add(stores)
-    done = run(hosts, "backup", "--storage", tmp_path / "to", "--end-ts", END_TS, "--json")
-    assert done.code == 0, done.stderr
-    assert done.document["total_kvs"] == len(KEYS)
-    assert file.name in done.document["repairs"][0]
 
 
 def answers_without_credentials(address):

@@ -1,0 +1,112 @@
+"""Test that damaged stores on other hosts give the same backup as on this machine."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from bkctl.codec.memcomparable import encode
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.source.dask import open_stores
+from tests.cluster.commands import Write
+from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
+from tests.source.topology.test_executor import run
+from tests.support.console import bkctl
+from tests.support.soak import some
+from tests.support.ssh_hosts import SshHosts
+from tests.system.real_tikv.test_lost_primary import sst_files
+from tests.tidb.stores import pairs_of
+
+pytestmark = pytest.mark.thorough
+
+ABANDONED = b"D" + bytes([2 * len(KEYS[3])]) + KEYS[3] + b"\x19\x01"
+LOCKED = {("lock", b"z" + encode(KEYS[10])): ABANDONED}
+
+
+@pytest.fixture
+def hosts(tmp_path, monkeypatch):
+    monkeypatch.setattr(open_stores, "spread_over_stores", lambda choices, *_: choices)
+    with SshHosts(tmp_path / "home") as found:
+        yield found
+
+
+def two_corrupt_and_a_lock_and_a_lagging_third(folder):
+    """Only the third store has the rows, but it lacks the last entry of the Raft log."""
+    newest = Write("write", versioned_key(b"new", 20)[1:], b"P\x0av\x01x")
+    logs = [[(6, None), (6, newest)]] * 2 + [[(6, None)]]
+    first, second, _ = stores = make_stores(folder, LOCKED, LOCKED, LOCKED, logs=logs)
+    corrupt(first, "write", KEYS[3])
+    corrupt(second, "default", KEYS[3])
+    corrupt(second, "write", KEYS[7])
+    return stores, (), 0, ROWS | {b"new": b"x"}
+
+
+def a_lost_primary_key(folder):
+    stores = make_stores(folder, LOCKED, LOCKED, LOCKED)
+    for store in stores:
+        corrupt(store, "write", KEYS[3])
+    return stores, ("--skip-damaged",), 8, None
+
+
+def a_quorum_that_needs_salvage(folder):
+    *stores, down = make_stores(folder)
+    shutil.rmtree(down)
+    (stores[0] / "db" / "CURRENT").unlink()
+    return stores, (), 0, ROWS
+
+
+def no_manifests_and_no_raft_log(folder):
+    stores = make_stores(folder)
+    for path in (*(stores[0] / "db").glob("MANIFEST-*"), *(stores[1] / "db").glob("MANIFEST-*")):
+        path.unlink()
+    shutil.rmtree(stores[2] / "raft-engine")
+    return stores, ("--skip-damaged", "--recovery", "rebuild"), 8, ROWS
+
+
+def a_corrupt_lock(folder):
+    stores = make_stores(folder, LOCKED, LOCKED, LOCKED)
+    (path,) = sst_files(stores[0] / "db", "lock")
+    data = bytearray(path.read_bytes())
+    data[5] ^= 1
+    path.write_bytes(data)
+    return stores, (), 0, ROWS
+
+
+@pytest.mark.parametrize(
+    "damage",
+    some(
+        two_corrupt_and_a_lock_and_a_lagging_third,
+        a_lost_primary_key,
+        soak=(a_quorum_that_needs_salvage, no_manifests_and_no_raft_log, a_corrupt_lock),
+    ),
+)
+def test_the_hosts_save_as_much_as_local_stores(hosts, tmp_path, damage):
+    stores, options, code, rows = damage(tmp_path)
+    hosts.add(stores)
+    options = "--name", "x", "--end-ts", END_TS, "--jobs", 1, "--json", *options
+    remote = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
+    local = bkctl("backup", "--db", *stores, "--storage", tmp_path / "local", *options)
+    assert (remote.code, local.code) == (code, code), remote.stderr + local.stderr
+    name = remote.document["name"]
+    saved = dict(pairs_of(tmp_path / "remote", name))
+    assert saved == dict(pairs_of(tmp_path / "local", name))
+    assert rows is None or saved == rows
+    assert doubts(remote.document) == doubts(local.document)
+    assert "TiKV 127.0.0.1:20160: " in str(remote.document["repairs"])
+
+
+def doubts(report):
+    return [
+        [(each["start_key"], each["end_key"]) for each in report.get(kind, ())]
+        for kind in ("lost", "uncertain")
+    ]
+
+
+def test_a_missing_quorum_names_the_skipped_offline_store(hosts, tmp_path):
+    hosts.add(make_stores(tmp_path)[:2])
+    file = hosts.cluster_dir / "meta.yaml"
+    file.write_text(file.read_text().replace("port: 20161", "port: 20161\n    offline: true"))
+    done = run(hosts, "backup", "--storage", tmp_path / "to", "--end-ts", END_TS)
+    assert done.code == 3
+    assert "TiKV 127.0.0.1:20161 was skipped as offline: true, but may still" in done.stderr
