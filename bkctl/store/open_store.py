@@ -35,6 +35,7 @@ from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.snapshot.damaged_files import LostKeys, heal, lost_values
+from bkctl.store.snapshot.lost_folder import check_lost_folder
 from bkctl.store.snapshot.probe_process import (
     REGION_STATE_END,
     REGION_STATE_PREFIX,
@@ -206,6 +207,7 @@ class Source:
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
+            check_lost_folder(snapshot, self.open_file, is_cancelled, salvages=options.salvages)
             if options.salvages:
                 listed = snapshot.live_files()
                 self.lost = (

@@ -5,7 +5,7 @@ See `bkctl.store.format.version_edit` for the format. Only private copies are ev
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -80,6 +80,17 @@ def with_sizes(
         entries = versions.families[file.family_id].files
         entries[file.number] = _entry(file, size, *internal_bounds(entries[file.number]))
     return without_history(versions)
+
+
+def with_old_files(
+    blocks: Iterable[bytes], path: Path, files: Sequence[LiveFile], state: ManifestState
+) -> Iterator[bytes]:
+    """Yield a copy of the MANIFEST of `state` with `files`, whose numbers it may not know."""
+    next_file = max(state.next_file, *(file.number + 1 for file in files))
+    last_sequence = max(state.last_sequence, *(file.largest_sequence for file in files))
+    ends = _NEXT_FILE + encode_uvarint(next_file) + _LAST_SEQUENCE + encode_uvarint(last_sequence)
+    records = read_records(blocks, path, torn_tail_ok=True)
+    return write_records(chain(records, map(_addition, files), [ends]))
 
 
 def with_files(

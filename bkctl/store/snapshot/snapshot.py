@@ -45,7 +45,12 @@ from bkctl.store.datadir.read_policy import (
 )
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.format.manifest import LiveFile, outline, read_manifest
-from bkctl.store.format.manifest_writer import with_sizes, without_files, without_history
+from bkctl.store.format.manifest_writer import (
+    with_old_files,
+    with_sizes,
+    without_files,
+    without_history,
+)
 from bkctl.store.format.version_state import FAMILY, Lineage
 from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.snapshot.capture import Capture
@@ -312,6 +317,12 @@ class StoreSnapshot:
         """Record the new sizes of replaced SST files in the MANIFEST, and reload `state`."""
         with self._own_manifest() as (path, blocks):
             self.replace_file(path.name, list(with_sizes(blocks, path, sizes)))
+        self._read_state()
+
+    def add_files(self, files: Sequence[LiveFile]) -> None:
+        """Add SST files that were written into the snapshot to its MANIFEST, and reload `state`."""
+        with self._own_manifest() as (path, blocks):
+            self.replace_file(path.name, list(with_old_files(blocks, path, files, self.state)))
         self._read_state()
 
     def _pin(

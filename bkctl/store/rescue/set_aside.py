@@ -1,0 +1,193 @@
+"""Find the data that RocksDB's repair (`ldb repair`) has moved from a store to `db/lost/`.
+
+The repair leaves a valid MANIFEST without those files, so nothing else shows that data is missing.
+It also moves the old MANIFESTs there, and the WAL files that it has converted. A file is harmless:
+
+    SST file   if the store has a file of that name and size, if the old MANIFEST had deleted it,
+               or if the store has all of its records
+    WAL file   unless it is corrupt before its end, since the repair skips such parts silently
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, read_blocks
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import SourceError
+from bkctl.sst.check.unindexed import FORMAT_VERSION, Checksums, leading_blocks, plain_block
+from bkctl.sst.format.blocks import data_entries
+from bkctl.sst.format.compression import Decompressor
+from bkctl.sst.format.footer import FOOTER_SIZE
+from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
+from bkctl.store.datadir.open_and_link import size_of
+from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
+from bkctl.store.format.wal_reader import located_batches
+from bkctl.store.rescue.directory import MANIFESTS
+from bkctl.store.rescue.families import family_of_record
+from bkctl.store.rescue.survey import UNREADABLE, Opener, numbered, survey_sst
+from bkctl.store.scan.decoded_blocks import UnreadableError
+from bkctl.store.scan.point_lookup import Lookup
+from bkctl.store.scan.table_cache import Tables
+
+_LOOKUP_BYTES = 4 << 20
+_DELETIONS = (0x00, 0x07)
+# Each deletion needs its own lookup, so a file with more is not shown to be harmless.
+_MOST_DELETIONS = 1000
+
+_Block = tuple[list[bytes], list[bytes], list[int]]
+"""The keys, values and trailers of a data block."""
+
+
+class SetAside(Struct, frozen=True):
+    """A file in `lost/` that may have data that the store lacks.
+
+    `listed` describes an SST file, as far as that is possible. `is_bounded` says that its key range
+    is known to be complete.
+    """
+
+    path: Path
+    what: str
+    listed: LiveFile | None = None
+    is_bounded: bool = False
+
+
+class LostFolder:
+    """Compares the files in `lost/` with the store, whose `state` lists the files of `tables`."""
+
+    def __init__(
+        self,
+        folder: Path,
+        opened: Opener,
+        state: ManifestState,
+        tables: Tables,
+        check_cancelled: Callable[[], None],
+    ) -> None:
+        self._folder, self._opened, self._tables = folder, opened, tables
+        self._state, self._check_cancelled = state, check_cancelled
+
+    def ssts(self) -> Iterator[SetAside]:
+        """Yield the SST files that are not shown to be harmless."""
+        paths = numbered(self._folder, r"(\d{6,})\.sst")
+        if not paths:
+            return
+        old = self._old_state()
+        listed = {file.number: file for file in old.live_files} if old else {}
+        live = {file.number: file.size for file in self._state.live_files}
+        for number, path in paths.items():
+            was_deleted = old and number in old.known_numbers and number not in listed
+            size = listed[number].size if number in listed else size_of(path)
+            if was_deleted or live.get(number) == size:
+                continue
+            if found := self._examine(path, listed.get(number), has_old_state=old is not None):
+                yield found
+
+    def logs(self) -> Iterator[SetAside]:
+        """Yield the WAL files of which the repair cannot have converted all writes."""
+        for number, path in numbered(self._folder, r"(\d+)\.log").items():
+            self._check_cancelled()
+            try:
+                with contextlib.suppress(*UNREADABLE), self._opened(path) as file:
+                    for _ in located_batches(file, number):
+                        pass
+            except BrokenLogError as e:
+                # A crash leaves a broken record only in the last block.
+                if not e.is_cut and e.offset // BLOCK_SIZE < (size_of(path) - 1) // BLOCK_SIZE:
+                    yield SetAside(path, f"a corrupt record at offset {e.offset}")
+
+    def _old_state(self) -> ManifestState | None:
+        """Return the state before the last repair, if its MANIFEST is valid."""
+        for path in list(numbered(self._folder, MANIFESTS).values())[-1:]:
+            with contextlib.suppress(*UNREADABLE, SourceError), self._opened(path) as file:
+                state = read_manifest(read_blocks(file.read_at, file.size), path)
+                return state if state.log_history.next_file else None
+        return None
+
+    def _examine(
+        self, path: Path, listed: LiveFile | None, *, has_old_state: bool
+    ) -> SetAside | None:
+        """Compare one SST file with the store; `listed` is its entry in the old MANIFEST."""
+        try:
+            facts = survey_sst(path, self._opened, self._check_cancelled)
+        except UNREADABLE:
+            if listed is not None:
+                return SetAside(path, "records that the store was using", listed, is_bounded=True)
+            return self._examine_unindexed(path, has_old_state=has_old_state)
+        keys = facts.smallest_key, facts.largest_key
+        file = listed or LiveFile(
+            facts.number, facts.family, 0, facts.size, *keys, facts.largest_sequence
+        )
+        what = self._difference(file, self._indexed_blocks(path))
+        return SetAside(path, what, file, is_bounded=True) if what else None
+
+    def _examine_unindexed(self, path: Path, *, has_old_state: bool) -> SetAside | None:
+        """Compare the leading blocks of a file that a killed flush or compaction may have left."""
+        first, family, last, sequence = b"", "", b"", 0
+        for keys, values, trailers in self._leading_blocks(path):
+            first, family = first or keys[0], family or family_of_record(keys[0], values[0])
+            last, sequence = keys[-1], max(sequence, max(trailers) >> 8)
+        size, number = size_of(path), int(path.stem)
+        was_listed = number in self._state.known_numbers
+        if not family:
+            is_leftover = not was_listed and (has_old_state or size < FOOTER_SIZE)
+            return None if is_leftover else SetAside(path, "no readable block")
+        file = LiveFile(number, family, 0, size, first, last, sequence)
+        what = self._difference(file, self._leading_blocks(path))
+        return SetAside(path, what, file) if what else None
+
+    def _indexed_blocks(self, path: Path) -> Iterator[_Block]:
+        with self._opened(path) as reader:
+            sst = SstReader(reader, str(path), ingested=True)
+            if RANGE_DELETIONS in sst.meta_blocks:
+                raise UnreadableError(f"{path}: it has range deletions")
+            for handle in sst.blocks():
+                trailers: list[int] = []
+                yield *sst.read_entries(handle, trailers), trailers
+
+    def _leading_blocks(self, path: Path) -> Iterator[_Block]:
+        codec, last = Decompressor(FORMAT_VERSION), (b"", 0)
+        with contextlib.suppress(*UNREADABLE), self._opened(path) as reader:
+            for handle in leading_blocks(reader, Checksums()):
+                trailers: list[int] = []
+                keys, values = data_entries(plain_block(reader, handle, codec), trailers)
+                if not keys or (keys[0], -trailers[0]) <= last:
+                    return
+                last = keys[-1], -trailers[-1]
+                yield keys, values, trailers
+
+    def _difference(self, file: LiveFile, blocks: Iterator[_Block]) -> str:
+        """Return what the store lacks of a file's records, or "" if it has all of them."""
+        lookup = Lookup(self._tables, file.family, file.smallest_key, file.largest_key + b"\0")
+        deletions, before = 0, b""
+        try:
+            for block in blocks:
+                self._check_cancelled()
+                puts: dict[bytes, bytes] = {}
+                for key, value, trailer in zip(*block, strict=True):
+                    is_newest, before = key != before, key
+                    if is_newest and trailer & 0xFF not in _DELETIONS:
+                        puts[key] = value
+                    elif is_newest:
+                        deletions += 1
+                        if deletions > _MOST_DELETIONS or _find(lookup, [key]) is not None:
+                            return "deletions that the store may lack"
+                if _find(lookup, list(puts)) != list(puts.values()):
+                    return "records that the store lacks"
+        except (*UNREADABLE, UnreadableError):
+            return "records that cannot be compared with the store"
+        return ""
+
+
+def _find(lookup: Lookup, keys: list[bytes]) -> list[bytes] | None:
+    """Return the stored values of the sorted `keys`, or None if one of them does not exist."""
+    values: list[bytes] = []
+    while len(values) < len(keys):
+        found = lookup.find(ByteStrings.of(keys[len(values) :]), _LOOKUP_BYTES)
+        if found is None:
+            return None
+        values += found.strings.tolist()
+    return values

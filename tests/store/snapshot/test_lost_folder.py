@@ -1,0 +1,78 @@
+"""Stores whose files RocksDB's repair has moved to `lost/`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from bkctl.codec.log import BLOCK_SIZE, split_into_blocks, write_records
+from bkctl.errors import CorruptionError
+from bkctl.store.format.manifest_writer import without_files
+from bkctl.store.open_store import Source, SourceOptions
+from tests.store.encrypted import read
+from tests.store.snapshot.test_damaged_tails import make_store
+from tests.store.snapshot.test_manifest_rescue import files_of, flip, manifest_of
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+
+@pytest.fixture(autouse=True)
+def write_records_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Name the column family of the test records, which do not have TiKV's form."""
+    monkeypatch.setattr("bkctl.store.rescue.set_aside.family_of_record", lambda key, value: "write")
+
+
+def set_aside(root: Path, path: Path, *, keeps_manifest: bool) -> Path:
+    """Move an SST file to `lost/`, and take it off the MANIFEST."""
+    lost, manifest = path.parent / "lost", manifest_of(root)
+    lost.mkdir()
+    if keeps_manifest:
+        shutil.copy(manifest, lost)
+    files = [each for each in files_of(root, "write") if each.name == path.name]
+    blocks = split_into_blocks(manifest.read_bytes())
+    manifest.write_bytes(b"".join(without_files(blocks, manifest, files)))
+    return path.rename(lost / path.name)
+
+
+@pytest.mark.parametrize("keeps_manifest", [False, True])
+@pytest.mark.parametrize("cut", [0, 1])
+def test_a_file_with_data_is_refused_or_read(
+    tmp_path: Path, cut: int, keeps_manifest: bool
+) -> None:
+    path, options = make_store(tmp_path, "plain"), SourceOptions(tmp_path)
+    truth = read(options)
+    moved = set_aside(tmp_path, path, keeps_manifest=keeps_manifest)
+    os.truncate(moved, moved.stat().st_size - cut)
+    with pytest.raises(CorruptionError, match=f"db/lost/{path.name}"):
+        Source(options)
+    assert read(replace(options, salvages=True)) == truth
+    with Source(replace(options, salvages=True)) as source:
+        doubt = source.damage.uncertain[0]
+        assert doubt.lower <= b"z0000" < b"z0398" < doubt.upper
+
+
+def test_an_unreadable_file_that_was_listed_is_refused(tmp_path: Path) -> None:
+    set_aside(tmp_path, make_store(tmp_path, "plain"), keeps_manifest=False).write_bytes(b"")
+    with pytest.raises(CorruptionError, match="no readable block"):
+        Source(SourceOptions(tmp_path))
+
+
+def test_leftovers_are_harmless_unless_a_wal_was_corrupt(tmp_path: Path) -> None:
+    path, options = make_store(tmp_path, "plain"), SourceOptions(tmp_path)
+    truth, lost = read(options), path.parent / "lost"
+    lost.mkdir()
+    for each in (path, manifest_of(tmp_path)):
+        shutil.copy(each, lost)
+    shutil.copy(path, lost / "000900.sst")
+    (lost / "000901.sst").write_bytes(path.read_bytes()[:2000])
+    (lost / "000902.sst").write_bytes(b"no SST file" * 20)
+    batch = (1).to_bytes(8, "little") + bytes(4) + bytes(1000)
+    (lost / "000003.log").write_bytes(b"".join(write_records([batch] * 70))[:-5])
+    assert read(options) == truth
+    flip(lost / "000003.log", BLOCK_SIZE // 2)
+    with pytest.raises(CorruptionError, match=r"000003\.log: .* a corrupt record"):
+        Source(options)
