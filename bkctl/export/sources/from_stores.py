@@ -109,7 +109,11 @@ class StoreContents(Contents):
         that are later than this machine's clock.
         """
         result = self.source.scan(output, finished, context)
-        self.lost = (*self._planned_losses, *self._lost(result.lost))
+        self.lost = (
+            *self._planned_losses,
+            *self._lost(result.lost),
+            *self._lost(result.uncertain, "uncertain keys"),
+        )
         self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
             check_clock(self._stores, self.source.scope.end_ts, result.newest_ts)

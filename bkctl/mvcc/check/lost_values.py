@@ -133,7 +133,7 @@ def _scan_visible_keys(
     database: Database, lower: bytes, upper: bytes, request: LostValues
 ) -> _KeyStatuses:
     scanner = EntryScanner(database, lower, upper, 0, request.end_ts)
-    values = _Values(database, upper, request.gone)
+    values = ValueCheck(database, upper, request.gone)
     while (batch := scanner.scan_entries()) is not None:
         for segment in batch.segments:
             lost, row = values.lost(segment.default_keys.tolist()), 0
@@ -145,7 +145,7 @@ def _scan_visible_keys(
 def _locked_keys(
     database: Database, lower: bytes, upper: bytes, request: LostValues
 ) -> _KeyStatuses:
-    values = _Values(database, upper, request.gone)
+    values = ValueCheck(database, upper, request.gone)
     locks = database.scan("lock", lower, upper)
     while records := locks.take(_BATCH):
         asked: dict[bytes, bytes] = {}
@@ -176,7 +176,7 @@ def _data_key(raw_key: bytes) -> bytes:
     return DATA_PREFIX + encode(raw_key)
 
 
-class _Values:
+class ValueCheck:
     """Checks which default CF keys have no readable value. Keys must be queried in order."""
 
     def __init__(self, database: Database, upper: bytes, gone: Sequence[Interval]) -> None:

@@ -7,7 +7,7 @@ The scanner checks locks, reads versions, selects the visible ones with
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Protocol
 
 import numpy as np
@@ -47,8 +47,11 @@ class Writes(Protocol):
 class EntryScanner:
     """A scanner of the versions visible at `end_ts` and committed after `start_ts`.
 
-    It reads the data key range `[lower, upper)` of a transactional store.
+    It reads the data key range `[lower, upper)` of a transactional store. If `sieve` is set,
+    `scan_entries` returns only the entries that it lets through.
     """
+
+    sieve: Callable[[EntrySegment], EntrySegment | None] | None = None
 
     def __init__(
         self,
@@ -171,6 +174,8 @@ class EntryScanner:
                 break
             self.versions += len(read[0])
             segment = self.picker.pick(*read)
+            if segment is not None and self.sieve is not None:
+                segment = self.sieve(segment)
             if segment is not None:
                 self._pending.append(segment)
                 self._pending_size += len(segment)

@@ -27,6 +27,7 @@ from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.worker.messages import (
     BackupTask,
+    Omitted,
     RangeAdvanced,
     RangeDone,
     RangeEvent,
@@ -116,6 +117,7 @@ class RunResult(Struct):
     - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
     - `contents`: digests of the ranges' data, with which the next backup detects changes.
     - `lost`: the keys that were omitted because of corruption.
+    - `uncertain`: ranges in which more keys were omitted than `lost` can list.
     - `repairs`: warnings about damage that was worked around during the run.
     - `has_losses`: whether worker processes died, which may have left unreferenced files.
     - `newest_ts`: the newest commit timestamp seen.
@@ -136,6 +138,7 @@ class RunResult(Struct):
     newest_ts: int = 0
     repairs: list[str] = field(default_factory=list)
     held_back_bytes: int = 0
+    uncertain: list[UncoveredKeys] = field(default_factory=list)
 
 
 class _PendingRange:
@@ -278,6 +281,8 @@ class BackupRun:
             keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
             self._result.contents.append(Content(keys, range_event.content))
         self._result.decided_locks += range_event.decided_locks
+        if range_event.omitted is not None:
+            self._note_omitted(range_event.omitted, backup_range)
         done = DoneRange(
             backup_range,
             sum(file.total_kvs for file in range_event.files),
@@ -288,6 +293,17 @@ class BackupRun:
             len(members_of(backup_range)),
         )
         self._listener.range_done(worker, done)
+
+    def _note_omitted(self, omitted: Omitted, backup_range: BackupRange) -> None:
+        source, region_id = self._task.views[backup_range.view].source, backup_range.region.id
+        why = f"{source}: the values of these keys are missing or corrupt"
+        self._result.lost += (UncoveredKeys(KeyRange(*e), region_id, why) for e in omitted.lost)
+        if omitted.rest is not None:
+            why = (
+                f"{source}: {omitted.rest_count:,} of these keys are omitted because their values "
+                "are missing or corrupt; they are too many to list"
+            )
+            self._result.uncertain.append(UncoveredKeys(KeyRange(*omitted.rest), region_id, why))
 
     def _fail(
         self,

@@ -112,4 +112,5 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         max(before.newest_ts, after.newest_ts),
         before.repairs + after.repairs,
         max(before.held_back_bytes, after.held_back_bytes),
+        before.uncertain + after.uncertain,
     )

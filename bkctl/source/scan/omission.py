@@ -27,6 +27,8 @@ _Job = TypeVar("_Job", bound="Reading")
 
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
+# The number of runs of keys without values that all ranges together, or else each range, may list.
+_MOST_LISTED, _LEAST_LISTED = 5000, 4
 _UNDECIDED = (
     "the key is locked by a transaction whose outcome is unknown, because no store has an intact "
     "record of its commit or rollback"
@@ -39,7 +41,7 @@ def omit_unreadable_keys(
     """Retry the failed ranges without the keys that caused the failures, which are then lost."""
     undecided = _OmitUndecided(job, task, read, context)
     corrupt = _OmitFailedKeys(undecided.again, with_locked=_omits_locked_keys(job))
-    return retry_failures(result, (undecided, corrupt))
+    return retry_failures(result, (undecided, _OmitMissingValues(undecided), corrupt))
 
 
 def allow_omission(job: _Job) -> _Job:
@@ -72,6 +74,10 @@ class _OmitUndecided:
         """Scan `ranges` in the same snapshots, without the keys that have been omitted."""
         return scan_once(self._job, self._task, ranges, self._context)
 
+    def omit_values(self, most_listed: int) -> None:
+        """Have the workers of all further scans omit the keys whose values cannot be read."""
+        self._task = replace(self._task, most_omitted=most_listed, writes_checkpoints=False)
+
     def treats(self, failure: RangeFailure) -> bool:
         return self._is_open and failure.kind == LOCKED
 
@@ -91,6 +97,22 @@ class _OmitUndecided:
         self._task = replace(self._task, hidden=path, writes_checkpoints=False)
         result = self.again(locked)
         return replace(result, lost=[*lost, *result.lost])
+
+
+class _OmitMissingValues:
+    """Retries corrupt ranges once, without all keys whose values are missing or unreadable."""
+
+    def __init__(self, scans: _OmitUndecided) -> None:
+        self._scans, self._is_used = scans, False
+
+    def treats(self, failure: RangeFailure) -> bool:
+        is_corrupt = failure.kind == CorruptionError.kind
+        return is_corrupt and not (self._is_used or failure.backup_range.is_raw)
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        self._is_used = True
+        self._scans.omit_values(max(_LEAST_LISTED, _MOST_LISTED // len(failed)))
+        return self._scans.again(ranges_of(failed))
 
 
 class _OmitFailedKeys:

@@ -45,7 +45,9 @@ def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> Outcome:
     lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
     return Outcome(
         lost=lost,
-        uncertain=disjoint_lost_keys(read.uncertain, ALL_KEYS - KeySet.of(e.keys for e in lost)),
+        uncertain=disjoint_lost_keys(
+            (*result.uncertain, *read.uncertain), ALL_KEYS - KeySet.of(e.keys for e in lost)
+        ),
         uncovered=read.cover.uncovered,
         minority=read.minority,
         errors=failures_to_errors(result.failures),

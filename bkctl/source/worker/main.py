@@ -28,6 +28,7 @@ from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
     BackupTask,
+    Omitted,
     RangeAdvanced,
     RangeDone,
     RangeFailed,
@@ -172,6 +173,7 @@ class _Scanned(Struct, frozen=True):
     scan_seconds: float
     is_unchanged: bool = False
     content: bytes = b""
+    omitted: Omitted | None = None
     newest_ts: int = 0
 
 
@@ -336,6 +338,7 @@ class JobRun:
                     *seconds,
                     is_unchanged=is_unchanged,
                     content=self._ranges.content,
+                    omitted=self._ranges.omitted,
                     newest_ts=self._ranges.newest_ts,
                 )
             )
@@ -415,6 +418,7 @@ def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFai
         seconds,
         is_unchanged=one.is_unchanged,
         content=one.content,
+        omitted=one.omitted,
     )
 
 

@@ -126,6 +126,8 @@ class BackupTask(Struct, frozen=True):
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
+    - `most_omitted`: if not 0, keys whose values cannot be read are omitted, and this many runs of
+      them are listed for each range.
     - `most_segments`: each range's share of the segments that the report records.
     - `chain`: the backup chain to read if there are no `views`.
     """
@@ -153,6 +155,7 @@ class BackupTask(Struct, frozen=True):
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()
     writes_checkpoints: bool = True
+    most_omitted: int = 0
     most_segments: int = 1
     chain: ChainRef | None = None
 
@@ -258,6 +261,17 @@ class RangeAdvanced(Struct, frozen=True):
     plain_bytes: int
 
 
+class Omitted(Struct, frozen=True):
+    """The raw user keys of a range that were omitted because their values cannot be read.
+
+    Every key in the ranges `lost` was omitted. So were `rest_count` of the keys in `rest`.
+    """
+
+    lost: tuple[tuple[bytes, bytes], ...] = ()
+    rest: tuple[bytes, bytes] | None = None
+    rest_count: int = 0
+
+
 class RangeDone(Struct, frozen=True):
     """A worker's report that a key range is backed up and its files are saved.
 
@@ -272,6 +286,7 @@ class RangeDone(Struct, frozen=True):
     seconds: PhaseSeconds | None = None
     is_unchanged: bool = False
     content: bytes = b""
+    omitted: Omitted | None = None
 
 
 class RangeFailed(Struct, frozen=True):

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError
+from bkctl.mvcc.check.value_sieve import ValueSieve
 from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
@@ -25,7 +26,7 @@ from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.all_versions import AllVersionsTask
 from bkctl.source.worker.file_rotation import RangeFiles
-from bkctl.source.worker.messages import BackupTask, RangeOutput
+from bkctl.source.worker.messages import BackupTask, Omitted, RangeOutput
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
@@ -89,6 +90,8 @@ class Ranges:
         """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
         """The encoded segments of the last range processed, or empty if they are unknown."""
+        self.omitted: Omitted | None = None
+        """The keys of the last range whose values cannot be read, if the task omits such keys."""
 
     def backup(
         self,
@@ -159,8 +162,15 @@ class Ranges:
             scanner = self._scanner(place, place + 1, database)
         locks = scanner.check_locks(decider, bypass)
         recorder.has_decided = bool(locks)
+        sieve = None
+        if task.most_omitted:
+            scanner.sieve = sieve = ValueSieve(database, brange.data_end_key, task.most_omitted)
         files = self._open_output(place, saver)
         pending = self._fill(files, scanner, brange, recorder, advance)
+        if sieve is not None:
+            self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
+            # The state of the files would let a later backup take the omitted keys for unchanged.
+            self.content = b""
         if decided is not None:
             decided.extend(locks)
         return pending
@@ -225,7 +235,7 @@ class Ranges:
         """
         ranges, stop = self._ranges, place + 1
         # A compared range needs its own scan, because it has its own digest.
-        is_alone = ranges[place].is_compared
+        is_alone = ranges[place].is_compared or self._task.most_omitted > 0
         while not is_alone and stop < len(ranges) and _is_next(ranges[stop - 1], ranges[stop]):
             stop += 1
         if stop > place + 1:
