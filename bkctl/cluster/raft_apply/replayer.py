@@ -263,7 +263,9 @@ class RaftReplayer(Replayer):
         """Limit the uncertainty of a gap in the WAL to the key ranges that were not restored."""
         self._damage.uncertain.remove(gap)
         why = f"{gap.why}, and the store's Raft log cannot restore them for these keys"
-        self._damage.uncertain += (UncertainKeys(why, *span) for span in unfilled)
+        self._damage.uncertain += (
+            UncertainKeys(why, *span, has_lost_writes=True) for span in unfilled
+        )
         if not unfilled:
             self._damage.repairs.append(
                 f"{gap.cause}; the missing writes were restored from the Raft log"

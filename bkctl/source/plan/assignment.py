@@ -6,7 +6,8 @@
     4. what a store has left where it has lost records                   the key is uncertain
     5. none                                                              the key is lost
 
-A Region that has no Raft quorum because of the damage has no replica of the first kind.
+A Region that has no Raft quorum because of the damage has no replica of the first kind. Where a
+store has lost WAL writes, the order within 2 and 3 is that of `fullest_store`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.key_lookup import KeyReasons, overlapping
+from bkctl.source.plan.fullest_store import rank_stores
 from bkctl.source.plan.store_losses import find_damage
 from bkctl.store.datadir.store_ident import StoreIdent
 
@@ -108,13 +110,23 @@ class _Replica(Struct, frozen=True):
     keys: KeySet
 
 
+class _Rest(Struct, frozen=True):
+    """The keys of a Region that no `current` replica has intact."""
+
+    keys: KeySet
+    region_id: int
+    selected: int
+    current: Sequence[int]
+    doubt: str
+
+
 class _Assigner:
     """Builds an Assignment, one Region at a time."""
 
     def __init__(
         self, stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]
     ) -> None:
-        self._stores, self._scope = stores, scope
+        self._stores, self._scope, self._is_cancelled = stores, scope, is_cancelled
         found = stores.inspect(partial(find_damage, scope), is_cancelled)
         damage = [each.prefixed(start) for each, start in zip(found, stores.prefixes, strict=True)]
         self._findings = [
@@ -128,6 +140,8 @@ class _Assigner:
         self._why_unsure = [KeyReasons(each.uncertain) for each in self._findings]
         self._touched_in = [each.touched for each in damage]
         self._incomplete_in = [each.incomplete for each in damage]
+        self._unlogged = KeySet.of(keys for each in damage for keys in each.unlogged.ranges)
+        self._rests: list[_Rest] = []
         self._statuses = [
             {status.region_id: status for status in source.replica_statuses}
             for source in stores.sources[: stores.elected]
@@ -167,6 +181,7 @@ class _Assigner:
                 selected = stores.regions.numbers.get(choice.region_id, 0)
                 self._assign(KeySet((keys,)), choice.region_id, selected, current, doubt)
             adopted = self._adopt(gaps)
+        self._assign_rests()
         return Assignment(
             (*self._findings, *(StoreFindings(e.path, error=e.error) for e in stores.left_out)),
             disjoint_lost_keys(self._lost, ALL_KEYS),
@@ -245,24 +260,44 @@ class _Assigner:
     ) -> None:
         """Assign the keys of one Region, given the stores with a `current` replica of it."""
         left = keys
-
-        def take(number: int, available: KeySet) -> KeySet:
-            nonlocal left
-            taken = left & available
-            left -= taken
-            if number != selected:
-                self._moved[number] += taken.ranges
-            return taken
-
         intact = {n: _minus(keys, self._lost_in[n], self._unsure_in[n]) for n in current}
         # Prefer a replica that has lost no value here, since resolving a lock may need any value.
         for number in current:
             self._current[number] += intact[number].ranges
-            take(number, _minus(intact[number], self._touched_in[number]))
+            untouched = _minus(intact[number], self._touched_in[number])
+            left -= self._take(left & untouched, number, selected)
         for number in current:
-            take(number, intact[number])
-        if not left:
-            return
+            left -= self._take(left & intact[number], number, selected)
+        if left:
+            self._rests.append(_Rest(left, region_id, selected, current, doubt))
+
+    def _take(self, keys: KeySet, number: int, selected: int) -> KeySet:
+        """Have `keys` read from the store with index `number`, and return them."""
+        if number != selected:
+            self._moved[number] += keys.ranges
+        return keys
+
+    def _assign_rests(self) -> None:
+        """Assign the remaining keys, after comparing the stores where one has lost WAL writes."""
+        is_several = len(self._stores.sources) > 1
+        unlogged = self._unlogged & self._scope.asked if is_several else NO_KEYS
+        ranges = [keys for rest in self._rests for keys in _common(rest.keys, unlogged).ranges]
+        ranges.sort(key=lambda each: each.start_key)
+        ranked = (
+            rank_stores(self._stores, ranges, self._scope, self._is_cancelled) if ranges else []
+        )
+        pieces = [keys for keys, _ in ranked]
+        for rest in self._rests:
+            for place in (n for keys in rest.keys.ranges for n in overlapping(pieces, keys)):
+                piece, order = ranked[place]
+                self._assign_rest(replace(rest, keys=KeySet((piece,))), order)
+            if others := _minus(rest.keys, unlogged):
+                self._assign_rest(replace(rest, keys=others), None)
+
+    def _assign_rest(self, rest: _Rest, order: Sequence[int] | None) -> None:
+        """Assign keys as uncertain or lost; `order` ranks the stores, if they were compared."""
+        keys = left = rest.keys
+        region_id, current, doubt = rest.region_id, rest.current, rest.doubt
         damage = [
             each
             for n in current
@@ -271,11 +306,14 @@ class _Assigner:
         ]
         fallback = [UncoveredKeys(KeyRange(b"", b""), 0, doubt or "no replica can be read")]
         replicas = [*((n, keys) for n in current), *self._other_replicas(keys, region_id)]
+        if order is not None:
+            replicas.sort(key=lambda each: order.index(each[0]))
         whole = [(n, _minus(held, self._incomplete_in[n])) for n, held in replicas]
         for number, held in (*whole, *replicas):
             if not left:
                 return
-            if taken := take(number, _minus(held, self._lost_in[number])):
+            if taken := left & _minus(held, self._lost_in[number]):
+                left -= self._take(taken, number, rest.selected)
                 own = self._why_unsure[number].of(taken.ranges)
                 path = self._stores.sources[number].path
                 older = [

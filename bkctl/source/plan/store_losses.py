@@ -30,15 +30,16 @@ if TYPE_CHECKING:
 class StoreDamage(Struct, frozen=True):
     """All that the assignment of keys needs to know about the damage in one store.
 
-    `touched` and `incomplete` are the results of `touched_keys` and `incomplete_keys`. `doubts` are
-    the reasons for uncertainty, in the order in which they were found. `StoreFindings` describes
-    the other fields.
+    `touched` and `incomplete` are the results of `touched_keys` and `incomplete_keys`. `unlogged`
+    are the keys that may lack writes of the WAL. `doubts` are the reasons for uncertainty, in the
+    order in which they were found. `StoreFindings` describes the other fields.
     """
 
     lost: tuple[UncoveredKeys, ...]
     uncertain: tuple[UncoveredKeys, ...]
     touched: KeySet
     incomplete: KeySet
+    unlogged: KeySet
     repairs: tuple[str, ...]
     faults: tuple[str, ...]
     doubts: tuple[str, ...]
@@ -62,6 +63,7 @@ def find_damage(scope: Scope, source: RaftSource, is_cancelled: Callable[[], boo
         disjoint_lost_keys(find_uncertain(scope, source), ALL_KEYS),
         touched_keys(scope, source),
         incomplete_keys(scope, source),
+        _unlogged_keys(scope, source),
         tuple(source.damage.repairs),
         (
             *dict.fromkeys(each.why for each in source.lost),
@@ -73,7 +75,13 @@ def find_damage(scope: Scope, source: RaftSource, is_cancelled: Callable[[], boo
 
 def find_uncertain(scope: Scope, source: Source) -> tuple[UncoveredKeys, ...]:
     """Return the key ranges that a store can read, but for which its data may not be current."""
-    return tuple(_as_raw(source.damage.uncertain, scope))
+    found = (each for each in source.damage.uncertain if scope.is_raw or not each.is_raw_only)
+    return tuple(_as_raw(found, scope))
+
+
+def _unlogged_keys(scope: Scope, source: Source) -> KeySet:
+    found = (each for each in source.damage.uncertain if each.has_lost_writes)
+    return KeySet.of(each.keys for each in _as_raw(found, scope))
 
 
 def incomplete_keys(scope: Scope, source: Source) -> KeySet:

@@ -15,7 +15,8 @@ class UncertainKeys(Struct, frozen=True):
 
     `lower` and `upper` are the range `[lower, upper)`, in the form that RocksDB stores. `why` names
     the corrupt file and the consequence. `has_lost_records` is set if records are known to be gone.
-    `is_raw_only` is set if transactional data is not affected.
+    `is_raw_only` is set if transactional data is not affected. `has_lost_writes` is set if the
+    WAL lacks writes, so that the Raft index overstates what the store has.
     """
 
     why: str
@@ -23,6 +24,7 @@ class UncertainKeys(Struct, frozen=True):
     upper: bytes = DATA_END
     has_lost_records: bool = False
     is_raw_only: bool = False
+    has_lost_writes: bool = False
 
 
 class DamageLog:

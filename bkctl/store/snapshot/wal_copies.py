@@ -142,7 +142,7 @@ class WalCopies:
             self._state,
         )
         why = f"{cause}; the writes in the damaged part of the WAL are missing"
-        damage.uncertain.append(WalGap(why, cause=cause, start=start))
+        damage.uncertain.append(WalGap(why, has_lost_writes=True, cause=cause, start=start))
         self._keep({})
         self._copied = self._checked = 0
         ends: dict[int, int | None] = dict.fromkeys(log.number for log in logs)
