@@ -92,7 +92,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
 
 def check_salvage(request: BackupRequest, *, is_part: bool) -> None:
     """Raise UsageError if `--skip-damaged` is combined with an option that it does not support."""
-    if not request.source.salvages:
+    if not request.skips_damaged:
         return
     scope = request.scope
     for conflicting_option, is_asked in (

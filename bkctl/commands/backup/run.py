@@ -63,7 +63,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
         print_json(report_document(report))
     else:
         _print_summary(report)
-    log_ending(report, salvages=request.source.salvages)
+    log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
     _end_if_unfinished(report, stop)
     if code := finalized_exit_code(

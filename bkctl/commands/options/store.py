@@ -157,7 +157,7 @@ class SourceAccess(OptionGroup, frozen=True):
 
         - `name`: the option that supplied the paths, for use in messages.
         - `api_version`: the value of --api-version as a number, or None to read it from the store.
-        - `salvages`: whether to skip corrupt data instead of failing (--skip-damaged).
+        - `salvages`: whether to open the stores in salvage mode, as --skip-damaged needs.
         - `store_id`: the value of --store-id, or None to read it from the store.
         """
         from bkctl.store.open_store import SourceOptions

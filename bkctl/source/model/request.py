@@ -84,6 +84,15 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     piece_size: int = MIN_PIECE_SIZE
     batch_size: int | None = None
 
+    @property
+    def skips_damaged(self) -> bool:
+        """Whether the user accepts lost and uncertain keys (--skip-damaged).
+
+        The stores are then opened in salvage mode (`SourceOptions.salvages`). With `repairs`, they
+        are too, but no key may be lost.
+        """
+        return self.source.salvages
+
     def for_stores(self, stores: Stores) -> Self:
         """Return the request with the defaults that depend on the opened stores."""
         if self.resolves_if_stopped and not any(each.is_live for each in stores.sources):

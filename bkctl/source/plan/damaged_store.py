@@ -33,7 +33,7 @@ def find_corruption_losses(
     (updated plan, omitted keys). The updated plan no longer lists those Regions as failures.
     Without `--skip-damaged`, return the plan unchanged and no keys.
     """
-    if not job.request.source.salvages or found.regions.assignment is None:
+    if not job.request.skips_damaged or found.regions.assignment is None:
         return found, ()
     lost = list(found.regions.assignment.lost)
     refused = []

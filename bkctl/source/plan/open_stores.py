@@ -80,7 +80,7 @@ def open_request(
 
 def can_repair(request: SourceRequest) -> bool:
     """Return whether opening the stores again in salvage mode may get around corruption."""
-    return bool(request.others) and not (request.repairs or request.source.salvages)
+    return bool(request.others) and not (request.repairs or request.skips_damaged)
 
 
 def _open_or_repair(

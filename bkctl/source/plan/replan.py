@@ -77,7 +77,7 @@ def build_plan_input(
         request.asks_pd,
         is_cancelled,
         scope=scope,
-        skips_damaged=request.source.salvages,
+        skips_damaged=request.skips_damaged,
     )
 
 

@@ -89,7 +89,7 @@ class Rescan(Struct):
             read = plan_reads(job, found, executor.find_changes)
             read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
-            if job.request.source.salvages:  # Newly found damage would be missing from the report.
+            if job.request.skips_damaged:  # Newly found damage would be missing from the report.
                 known = ALL_KEYS - (read.doubtful - self.doubtful)
                 usable = within(usable, known, job)
             read = replace(read, doubtful=read.doubtful | self.doubtful)
