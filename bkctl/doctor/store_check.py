@@ -9,12 +9,14 @@ from msgspec.structs import replace
 
 from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.codec.tso import parse_timestamp
+from bkctl.doctor.cluster_facts import ClusterFacts, cluster_facts
 from bkctl.doctor.data_share import SizeProfile, size_profile
 from bkctl.errors import (
     AccessError,
     BkctlError,
     CancelledError,
     CorruptionError,
+    DamagedStoreError,
     ShortageError,
     WorkerDiedError,
 )
@@ -26,6 +28,7 @@ from bkctl.source.plan.assignment import assign
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use
 from bkctl.store.datadir.store_ident import API_V2, StoreIdent
+from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.damaged_files import TRANSACTION_FAMILIES
 
@@ -39,6 +42,7 @@ class StoreCheck(Struct, frozen=True):
     - `written_at`: the last write to its files in Unix seconds, or 0 if unknown.
     - `error`: why the store cannot be opened, or "" if it can.
     - `is_denied`: whether that is for lack of permission, so that the store may be intact.
+    - `is_corrupt`: whether that is because of damage, and not of a wrong path, key or format.
     - `needs_rebuild`: whether it opens only with `--recovery rebuild`.
     - `has_lost_records`: whether write or lock records are lost, so that `--recovery rebuild` may
       save more rows.
@@ -49,6 +53,7 @@ class StoreCheck(Struct, frozen=True):
     - `has_regions`: whether the store has Region metadata.
     - `has_transactions`, `has_raw_pairs`: the kinds of data in the store.
     - `sizes`: how its data is spread over the keys.
+    - `cluster`: what it knows about its cluster.
     """
 
     options: SourceOptions
@@ -56,6 +61,7 @@ class StoreCheck(Struct, frozen=True):
     is_running: bool
     error: str = ""
     is_denied: bool = False
+    is_corrupt: bool = False
     ident: StoreIdent | None = None
     needs_rebuild: bool = False
     has_lost_records: bool = False
@@ -68,6 +74,7 @@ class StoreCheck(Struct, frozen=True):
     has_transactions: bool = False
     has_raw_pairs: bool = False
     sizes: SizeProfile = SizeProfile()
+    cluster: ClusterFacts = ClusterFacts()
 
     @property
     def state(self) -> str:
@@ -84,7 +91,7 @@ def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> Sto
     ShortageError or WorkerDiedError if this host cannot finish the check.
     """
     seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
-    error = ""
+    error, is_corrupt = "", False
     for rebuilds in (False, True):
         try:
             with open_salvaged([replace(options, rebuilds=rebuilds)], is_cancelled) as stores:
@@ -98,7 +105,8 @@ def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> Sto
             return replace(seen, error=str(denial), is_denied=True)
         except BkctlError as e:
             error = str(e)
-    return replace(seen, error=error)
+            is_corrupt |= isinstance(e, CorruptionError | DamagedStoreError)
+    return replace(seen, error=error, is_corrupt=is_corrupt)
 
 
 def _inspect(
@@ -126,6 +134,7 @@ def _inspect(
         has_transactions=has_transactions,
         has_raw_pairs=has_raw_pairs,
         sizes=size_profile(source, has_plain_keys=scope.has_plain_keys),
+        cluster=cluster_facts(source, read_tikv_config(source.path, repairs=[])),
     )
 
 

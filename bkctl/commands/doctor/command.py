@@ -16,6 +16,7 @@ from bkctl.commands.doctor.command_line import (
     export_arguments,
     new_directory,
 )
+from bkctl.commands.doctor.settings import with_settings
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
     Jobs,
@@ -38,6 +39,7 @@ from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis, Rescue
+    from bkctl.doctor.restart import Restart
     from bkctl.store.open_store import SourceOptions
 
 HELP = """\
@@ -45,6 +47,9 @@ Run this first if a store or the cluster does not start, with all stores that yo
 nothing. For each store, it reports the identity, the last write, whether TiKV is running, and the
 corrupt or missing files. For the stores together, it reports the Regions with and without a Raft
 quorum, the lost and uncertain key ranges, and the affected TiDB tables.
+
+It says if removing one damaged store is enough, and prints the pd-recover command for a cluster
+whose PD has lost its data.
 
 The output ends with the bkctl backup command that saves the most data, and the exit code to expect
 from it. bkctl finds that command by running the backup without storing its files, so this takes
@@ -100,39 +105,23 @@ def doctor(
     def options_of(rescue: Rescue) -> BackupOptions:
         return backup_options(rescue, access, store_id)
 
-    diagnosis = _examine(stores, options_of, bounded_jobs(jobs), progress)
+    diagnosis, restart = _examine(stores, options_of, bounded_jobs(jobs), progress)
     commands = Commands()
     if diagnosis.rescue is not None:
-        options, config = options_of(diagnosis.rescue), ctx.meta.get("bkctl.config")
-        settings = ["--config", str(config)] if _is_config_typed(ctx) else []
-        commands = Commands([*backup_arguments(options, destination), *settings])
+        options = options_of(diagnosis.rescue)
+        commands = Commands(with_settings(ctx, backup_arguments(options, destination)))
         if diagnosis.trial.names is not None:
-            to = new_directory("rescued-tables", paths)
-            commands = replace(commands, export=[*export_arguments(options, to), *settings])
-        if config is not None:
-            note = (
-                f"the command also uses the backup settings in {config}, which were not tried; "
-                "remove those that conflict with it, such as incremental"
-            )
-            diagnosis = replace(diagnosis, notes=(*diagnosis.notes, note))
+            export = export_arguments(options, new_directory("rescued-tables", paths))
+            commands = replace(commands, export=with_settings(ctx, export))
     naming.use(diagnosis.trial.names)
     if output.json:
-        print_json(diagnosis_document(diagnosis, commands))
+        print_json(diagnosis_document(diagnosis, commands, restart))
     else:
-        print_diagnosis(Page.of_stdout(), diagnosis, commands)
+        print_diagnosis(Page.of_stdout(), diagnosis, commands, restart)
     if diagnosis.is_only_denied:
         raise typer.Exit(AccessError.exit_code)
     if not diagnosis.is_well:
         raise typer.Exit(_FOUND_DAMAGE)
-
-
-def _is_config_typed(ctx: typer.Context) -> bool:
-    """Return whether the command line names the configuration file.
-
-    The printed command must not name a file that was merely found, which is trusted less.
-    """
-    sources = (each.get_parameter_source("config") for each in (ctx, ctx.parent) if each)
-    return any(source is not None and source.name == "COMMANDLINE" for source in sources)
 
 
 def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) -> str | None:
@@ -152,9 +141,10 @@ def _examine(
     options_of: Callable[[Rescue], BackupOptions],
     jobs: int,
     progress: ProgressMode,
-) -> Diagnosis:
+) -> tuple[Diagnosis, Restart]:
     """Check each store, and then try backups of the stores together."""
     from bkctl.doctor.diagnosis import diagnose
+    from bkctl.doctor.restart import find_restart
     from bkctl.doctor.store_check import check_store
     from bkctl.doctor.trial import Trial, run_trial
     from bkctl.source.dispatch.local_executor import backup_workers
@@ -163,14 +153,16 @@ def _examine(
 
     def try_out(rescue: Rescue) -> Trial:
         how = "with" if rescue.skips_damaged else "without"
-        notify(Routine(f"trying a backup {how} --skip-damaged; its files are discarded"))
+        step = f"trying a backup {how} --skip-damaged; its files are discarded"
+        notify(Routine("checking the intact stores for a quorum" if rescue.plans_only else step))
         listener = make_listener(progress.value, may_retry=True)
         try:
             request = options_of(rescue).source_request(None, jobs)
         except UsageError as e:
             return Trial(error=str(e))
         with backup_workers(jobs) as executor:
-            return run_trial(request, RunContext(executor, listener, stop.is_asked))
+            context = RunContext(executor, listener, stop.is_asked)
+            return run_trial(request, context, scans=not rescue.plans_only)
 
     with stop_on_signal() as stop:
         checks = []
@@ -179,4 +171,5 @@ def _examine(
             checks.append(check_store(store, stop.is_asked))
             if stop.is_asked():
                 raise CancelledError(stop.signum)
-        return diagnose(checks, try_out)
+        diagnosis = diagnose(checks, try_out)
+        return diagnosis, find_restart(diagnosis, try_out)

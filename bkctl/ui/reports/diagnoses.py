@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -14,12 +12,15 @@ from bkctl.doctor.affected_tables import find_affected
 from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
 from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
+from bkctl.ui.reports.restarts import print_restart, restart_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
 from bkctl.ui.terminal.keys import describe_ends
+from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis
+    from bkctl.doctor.restart import Restart
     from bkctl.doctor.store_check import StoreCheck
     from bkctl.doctor.trial import Trial
     from bkctl.repository.backupmeta.key_set import UncoveredKeys
@@ -50,27 +51,13 @@ class Commands(Struct, frozen=True):
     export: Sequence[str] | None = None
 
 
-def shell_command(arguments: Sequence[str]) -> str:
-    """Return a bkctl command line that a shell splits into `arguments`."""
-    return " ".join(["bkctl", *map(_quoted, arguments)])
-
-
-def _quoted(argument: str) -> str:
-    if argument.isprintable():
-        return shlex.quote(argument)
-    # Output escapes such characters, so they must be in a form that the shell converts back.
-    escaped = (
-        chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\{byte:03o}"
-        for byte in os.fsencode(argument)
-    )
-    return f"$'{''.join(escaped)}'"
-
-
 def _ranges(trial: Trial) -> dict[str, tuple[UncoveredKeys, ...]]:
     return {"lost": trial.lost, "uncertain": trial.uncertain, "uncovered": trial.uncovered}
 
 
-def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, object]:
+def diagnosis_document(
+    diagnosis: Diagnosis, commands: Commands, restart: Restart
+) -> dict[str, object]:
     """Return the JSON document that `bkctl doctor --json` prints."""
     trial, backup, export = diagnosis.trial, commands.backup, commands.export
     status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
@@ -102,6 +89,7 @@ def diagnosis_document(diagnosis: Diagnosis, commands: Commands) -> dict[str, ob
         "expected_exit_code": backup and trial.exit_code,
         "export_command": export and shell_command(export),
         "export_arguments": export,
+        **restart_document(restart),
     }
 
 
@@ -128,7 +116,7 @@ def _last_write(store: StoreCheck) -> str | None:
     return format_ts(compose(int(store.written_at) * 1000)) if store.written_at > 0 else None
 
 
-def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> None:
+def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restart: Restart) -> None:
     """Print the findings for each store and for the cluster, and then the command to run."""
     trial = diagnosis.trial
     for store in diagnosis.stores:
@@ -154,6 +142,7 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands) -> Non
         page.line("No damage was found.")
     elif trial.is_complete:
         page.line("No data is lost.")
+    print_restart(page, restart)
     if commands.export is not None:
         page.line("")
         page.line("To get the tables as SQL files instead of a backup, run:")

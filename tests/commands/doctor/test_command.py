@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bkctl.commands.doctor.command_line import new_directory
-from bkctl.ui.reports.diagnoses import shell_command
+from bkctl.ui.terminal.shell import shell_command
 from examples.tikv_store import TikvStore
 from tests.source.plan.test_damaged_store import sst_files
 from tests.support.console import bkctl
