@@ -82,6 +82,7 @@ from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
@@ -214,11 +215,22 @@ def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) ->
     """Return the backup's time and key range, narrowed to the tables that `--filter` selects."""
     request = job.request
     assert request.tables is not None
-    with source.schemas(found, job.scope.end_ts) as schemas:
+    _warn_of_damaged_schemas(source, found)
+    # The backup includes the meta keys, so it reports those that are omitted here.
+    with source.schemas(found, job.scope.end_ts, may_omit=request.source.salvages) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
     # Narrow the key range too, so that this is not mistaken for a backup of all keys.
     window = keys.ranges[0].start_key, keys.ranges[-1].end_key
     return structs.replace(job.scope, keys=keys, start_key=window[0], end_key=window[1])
+
+
+def _warn_of_damaged_schemas(source: StoreSource, found: CheckedPlan) -> None:
+    damage = found.regions.assignment
+    if damage is not None and damage.doubtful.within(KeyRange(SCHEMAS, SCHEMAS_END)):
+        source.context.notify(
+            "some of TiDB's schemas are lost or uncertain, so a table may not be found by its "
+            "name; if so, back up all tables, or specify keys by table ID, such as t100_r500"
+        )
 
 
 @contextlib.contextmanager
@@ -460,6 +472,8 @@ def _with_named_keys(request: BackupRequest, source: StoreSource) -> Scope:
     """
     if request.read_window is None:
         return request.scope
-    with source.schemas(source.check_schemas(), request.scope.end_ts) as schemas:
+    found = source.check_schemas()
+    _warn_of_damaged_schemas(source, found)
+    with source.schemas(found, request.scope.end_ts) as schemas:
         start, end = request.read_window(schemas)
     return structs.replace(request.scope, start_key=start, end_key=end)

@@ -87,11 +87,21 @@ class StoreSource:
         )
 
     def schemas(
-        self, found: CheckedPlan, end_ts: int, window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END)
+        self,
+        found: CheckedPlan,
+        end_ts: int,
+        window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END),
+        *,
+        may_omit: bool = False,
     ) -> contextlib.AbstractContextManager[SchemaReader]:
-        """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does."""
+        """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does.
+
+        With `may_omit`, keys that turn out to be unreadable are left out without a report.
+        """
         job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
-        return open_store_schemas(job, found.regions, self.context, window)
+        return open_store_schemas(
+            replace(job, may_omit=may_omit), found.regions, self.context, window
+        )
 
     def plan(self, job: Reading, found: CheckedPlan) -> ReadPlan:
         """Decide where each key is read, and which keys are missing, lost or uncertain."""

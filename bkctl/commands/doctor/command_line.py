@@ -98,6 +98,9 @@ def new_directory(name: str, stores: Sequence[Path]) -> str:
 def _store_arguments(options: BackupOptions) -> Iterator[str]:
     yield from _option("db", options.db)
     yield from _option("store_id", options.store_id)
+    for group in (options.executors.hosts, options.tls):
+        for name in group.__struct_fields__:
+            yield from _option(name, getattr(group, name))
 
 
 def _rescue_arguments(options: BackupOptions) -> Iterator[str]:

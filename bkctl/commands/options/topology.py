@@ -16,8 +16,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.topology.executor import RemoteCluster
+    from bkctl.source.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.source.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
 
@@ -222,7 +221,7 @@ def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> fro
 
 def remote_workers(
     cluster: RemoteCluster, storage: StorageSpec | None = None, required_modules: Sequence[str] = ()
-) -> AbstractContextManager[Executor]:
+) -> AbstractContextManager[TopologyExecutor]:
     """Return a context manager that starts workers on the cluster's hosts, and stops them on exit.
 
     `storage` is the storage that the hosts access, and `required_modules` are the optional

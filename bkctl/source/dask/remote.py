@@ -148,8 +148,7 @@ class RemoteSource:
         With `alone_because`, a damaged store is opened without its Raft log, and is then finished.
         """
         self.agent, self.place = agent, agent.place
-        # Warnings about the remote machine's key files are not forwarded.
-        options = replace(options, warn=_ignore_warning)
+        options = for_agent(options)
         self._decided: list[Mapping[int, int]] = []
         self._read: tuple[StoreIdent, tuple[ReplicaStatus, ...]] | None = None
         self.is_finished, self.has_log = bool(alone_because), False
@@ -348,6 +347,11 @@ def _replica_position(status: ReplicaStatus) -> tuple[object, ...]:
         *(status.state, status.version, status.conf_ver, status.start_key, status.end_key),
         *(status.last_term, status.last_index, status.applied_to, status.trouble),
     )
+
+
+def for_agent(options: SourceOptions) -> SourceOptions:
+    """Return options that can be sent; warnings about the remote key files are not forwarded."""
+    return replace(options, warn=_ignore_warning)
 
 
 def _ignore_warning(message: str) -> None:

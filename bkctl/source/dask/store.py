@@ -104,6 +104,12 @@ class WorkerStore:
     def inspect(self, inspection: Inspection[Any]) -> Any:
         return inspection(self._source, self._is_cancelled)
 
+    def call(
+        self, function: Callable[[SourceOptions, Callable[[], bool]], Any], options: SourceOptions
+    ) -> Any:
+        """Call a function that opens the store itself; it needs no `open`."""
+        return function(options, self._is_cancelled)
+
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
         assert self._replayer is not None
         return self._replayer.log_ends()

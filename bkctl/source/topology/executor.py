@@ -5,22 +5,26 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 from uuid import uuid4
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, WorkerDiedError, missing_library
+from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
 from bkctl.source.dask.cluster_file import ClusterStore, Place
 from bkctl.source.dask.executor import DaskExecutor
 from bkctl.source.dask.open_stores import Readers, StoreFailedError
-from bkctl.source.dask.remote import RemoteAgent
-from bkctl.source.dask.scheduler import RESOURCE, Scheduler, import_dask
+from bkctl.source.dask.remote import RemoteAgent, close_agents, for_agent
+from bkctl.source.dask.scheduler import RESOURCE, Scheduler, WorkerLostError, import_dask
 from bkctl.source.dask.store import WorkerStore
 from bkctl.source.topology.login import Login
 from bkctl.source.topology.topology_file import Host, Instance, Topology
 from bkctl.storage.relay import RelayServer
 from bkctl.storage.url import StorageSpec
+from bkctl.store.open_store import SourceOptions
 
 _MODULES_BY_SCHEME = {"s3": ("botocore",), "azblob": ("azure.storage.blob", "azure.identity")}
 # As in br, the hosts get the storage credentials of the machine on which the command runs.
@@ -33,6 +37,7 @@ _VARIABLES_BY_SCHEME = {
 }
 _GRACE_SECONDS = 3.0
 _MAX_DEFAULT_JOBS = 8
+_T = TypeVar("_T")
 
 
 class RemoteCluster(Struct, frozen=True):
@@ -83,6 +88,41 @@ class TopologyExecutor(DaskExecutor):
         self._relay, self._warn = relay, warn
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
+
+    def among(self, cluster: RemoteCluster) -> TopologyExecutor:
+        """Return a new executor on the same hosts, for only the stores of `cluster`."""
+        stores = [store for store in self._stores if store.location in cluster.paths]
+        if not stores:
+            raise SourceError("none of the stores' hosts can be reached; check the hosts")
+        return TopologyExecutor(self._scheduler, stores, self._relay, self._warn, self._quorum_hint)
+
+    def on_each_store(
+        self,
+        function: Callable[[SourceOptions, Callable[[], bool]], _T],
+        options: SourceOptions,
+        is_cancelled: Callable[[], bool],
+    ) -> dict[Path, _T]:
+        """Call a picklable function with each store's options on its host, all at once.
+
+        Return the results by the paths of `RemoteCluster`. A host that is lost has none, and is
+        left out from then on.
+        """
+        scheduler, found = self._scheduler, {}
+        scheduler.look()
+
+        def call(store: ClusterStore) -> None:
+            for worker in (each for each in scheduler.workers if store.id in each.slots):
+                with contextlib.suppress(WorkerLostError), contextlib.ExitStack() as stack:
+                    about = scheduler.ask_about(worker)
+                    agent = RemoteAgent(scheduler, worker, about, store, is_cancelled)
+                    stack.callback(close_agents, scheduler, [agent])
+                    own = replace(for_agent(options), path=store.path)
+                    found[store.location] = agent.ask(WorkerStore.call, function, own)
+
+        with ThreadPoolExecutor(len(self._stores)) as threads:
+            list(threads.map(call, self._stores))
+        self._stores = [store for store in self._stores if store.location in found]
+        return found
 
     def _report_left_out(self, failed: StoreFailedError) -> None:
         self._warn(f"{failed.cause}; continuing without this store")

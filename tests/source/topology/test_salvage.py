@@ -10,10 +10,12 @@ from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.source.dask import open_stores
 from tests.cluster.commands import Write
+from tests.source.dask.stores import figures, window_options
 from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.source.topology.test_executor import run
 from tests.support.console import bkctl
-from tests.support.soak import some
+from tests.support.real_stores import truth, unpack
+from tests.support.soak import IS_SOAK, some
 from tests.support.ssh_hosts import SshHosts
 from tests.system.real_tikv.test_lost_primary import sst_files
 from tests.tidb.stores import pairs_of
@@ -103,6 +105,7 @@ def doubts(report):
     ]
 
 
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
 def test_a_missing_quorum_names_the_skipped_offline_store(hosts, tmp_path):
     hosts.add(make_stores(tmp_path)[:2])
     file = hosts.cluster_dir / "meta.yaml"
@@ -110,3 +113,19 @@ def test_a_missing_quorum_names_the_skipped_offline_store(hosts, tmp_path):
     done = run(hosts, "backup", "--storage", tmp_path / "to", "--end-ts", END_TS)
     assert done.code == 3
     assert "TiKV 127.0.0.1:20161 was skipped as offline: true, but may still" in done.stderr
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
+def test_a_real_store_that_died_first_catches_up_across_a_split(hosts, tmp_path):
+    stores = unpack("dead3", tmp_path / "real")
+    for path in (path for store in stores[:2] for path in (store / "db").glob("*.sst")):
+        if len(data := bytearray(path.read_bytes())) > 100_000:
+            data[len(data) // 3] ^= 1
+            path.write_bytes(data)
+    hosts.add(stores)
+    window = truth("dead3")["windows"][0]
+    options = *window_options(window), "--skip-damaged", "--jobs", 1, "--json"
+    remote = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
+    local = bkctl("backup", "--db", *stores, "--storage", tmp_path / "local", *options)
+    assert remote.code == local.code == 0, remote.stderr + local.stderr
+    assert figures(remote.document) == figures(local.document) == figures(window)
