@@ -14,7 +14,8 @@ _EVERYDAY = {
     "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name "
     "--resume --filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
-    "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --storage --log",
+    "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --topology "
+    "--storage --log",
     "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-lock --json",
     "doctor": "--db --storage --raft-dir --wal-dir --master-key --work-dir --jobs --json",

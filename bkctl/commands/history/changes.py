@@ -36,9 +36,9 @@ Prints one line per transaction and DDL statement that was committed after --sta
 undo reverts one. With --format, the rows are written with their values before and after each
 change, ordered by table and key.
 
-The source is a running cluster (--pd), its stores (--db), or a repository and a br log backup
-(--storage and --log), which also has what GC has removed. A repository alone gives the net
-difference between the backups at the two times.
+The source is a running cluster (--pd), its stores (--db, or --topology on their hosts), or a
+repository and a br log backup (--storage and --log), which also has what GC has removed. A
+repository alone gives the net difference between the backups at the two times.
 
 \b
 Example:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 from msgspec import structs
 from typer.main import get_current_context  # type: ignore[attr-defined]
@@ -19,12 +19,16 @@ from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import GcPassedError, UsageError
 from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
+    from typer import Context
+
     from bkctl.history.model import History
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.repository.log.backup import LogBackup
@@ -47,9 +51,10 @@ class HistorySources(OptionGroup, frozen=True):
             "--pd",
             metavar="URL",
             help=(
-                "PD address of a running cluster to read the changes from. With --db, it supplies "
-                "the current timestamp and resolves transaction locks. With --log, the log is "
-                "read only if GC has passed, and the cluster shows what the log does not have."
+                "PD address of a running cluster to read the changes from. With --db or "
+                "--topology, it supplies the current timestamp and resolves transaction locks. "
+                "With --log, the log is read only if GC has passed, and the cluster shows what the "
+                "log does not have."
             ),
         ),
     ] = None
@@ -70,6 +75,7 @@ class HistorySources(OptionGroup, frozen=True):
     encryption: Encryption = Encryption()
     log: LogOptions = LogOptions()
     access: SourceAccess = SourceAccess()
+    hosts: TopologyOptions = TopologyOptions()
 
 
 @contextlib.contextmanager
@@ -125,31 +131,40 @@ def _open_source(
         read = _backup_history if sources.log.log_url is None else _log_history
         return read(sources, start_ts, end_ts)
     start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
-    if sources.db:
+    if sources.db or sources.hosts.topology is not None:
         return _store_history(sources, start_ts, end_ts)
     if sources.pd is not None:
         return _cluster_history(sources, start_ts, end_ts)
     raise UsageError(
-        "no source of changes: specify --pd (a running cluster), --db (TiKV data directories) "
-        "or --storage (backups, with --log for a log backup)"
+        "no source of changes: specify --pd (a running cluster), --db (TiKV data directories), "
+        "--topology (the stores on their hosts) or --storage (backups, with --log for a log "
+        "backup)"
     )
 
 
 def _without_overridden(sources: HistorySources) -> HistorySources:
     """Drop the configured sources that the command line overrides.
 
+    A configured topology is usually meant for backups, so any other source overrides it.
     Raise UsageError if the command line itself names sources that exclude each other.
     """
     ctx = get_current_context(silent=True)
     storage, log_url = sources.backups.storage, sources.log.log_url
     values = {"db": sources.db, "pd": sources.pd, "storage": storage, "log_url": log_url}
+    values["topology"] = sources.hosts.topology
     typed = {
         name for name, value in values.items() if value and not (ctx and value_origin(ctx, name))
     }
+    if "topology" not in typed and (typed or sources.db or sources.pd or storage):
+        sources = with_defaults(sources, {"topology"})
+    elif ctx is not None and sources.hosts.topology is not None:
+        sources = with_defaults(sources, overridden_options(cast("Context", ctx)))
     if typed & {"storage", "log_url"}:
-        if "db" in typed:
+        if stores := sorted(typed & {"db", "topology"}):
             other = "--storage" if "storage" in typed else "--log"
-            raise UsageError(f"--db and {other} cannot be used together; specify only one source")
+            raise UsageError(
+                f"--{stores[0]} and {other} cannot be used together; specify only one source"
+            )
         if storage is None:
             raise UsageError(
                 "--log requires --storage, because the old values of rows come from a backup; "
@@ -172,9 +187,23 @@ def _store_history(sources: HistorySources, start_ts: int, end_ts: int | None) -
     from bkctl.history.sources.stores import store_history
     from bkctl.source.dispatch.local_executor import backup_workers
 
+    access = sources.access
+    remote = sources.hosts.cluster(
+        None,
+        access.work_dir,
+        sources.pd,
+        sources.tls,
+        db=sources.db,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
+        store_id=sources.backups.store_id,
+    )
+    if remote is not None:
+        pd, tls = pd_of_topology(remote, sources.pd, sources.tls)
+        sources = structs.replace(sources, db=list(map(str, remote.paths)), pd=pd, tls=tls)
     request = _store_request(sources, end_ts)
     with (
-        backup_workers(1) as executor,
+        backup_workers(1) if remote is None else remote_workers(remote) as executor,
         store_history(request, executor, start_ts, end_ts, notify) as history,
     ):
         yield history

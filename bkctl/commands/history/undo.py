@@ -166,6 +166,7 @@ def _make_plan(
     overwrite: bool,
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
+    from bkctl.history.sources.stores import StoreHistory
     from bkctl.history.undo.live_table import LiveTables
     from bkctl.history.undo.plan import plan_undo
     from bkctl.history.undo.survey import UndoRequest
@@ -191,7 +192,8 @@ def _make_plan(
         plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
         plan.notes += history.notes
         selection.check_found(plan.found_txns, history.end_ts)
-    if sources.pd is None or history.end_ts < recently:
+    has_pd = history.has_pd if isinstance(history, StoreHistory) else sources.pd is not None
+    if not has_pd or history.end_ts < recently:
         plan.notes.append(
             f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
             "if it left another value. With --pd, alone or with --log, all later writes are seen"

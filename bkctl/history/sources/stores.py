@@ -162,7 +162,7 @@ class StoreHistory:
         snapshots, hold = self._snapshots, self._request.gc_hold
         self._is_stale = result.has_losses or (snapshots.is_live and not result.repairs)
         is_salvaged = isinstance(snapshots.job.stores, SalvagedStores)
-        if result.repairs and not is_salvaged and can_repair(self._request, self._context.executor):
+        if result.repairs and not is_salvaged and can_repair(self._request):
             self._request, self._is_stale = replace(self._request, repairs=True), True
         if snapshots.is_live and not (hold and hold.is_set):
             # A retry checks GC only against `end_ts`. A later snapshot vouches for its start too.
@@ -196,7 +196,7 @@ class StoreHistory:
         self._check_gc(stores)
         snapshots = StoreSnapshots(source, scope)
         if self._has_released:
-            require_gc_held(snapshots.job, source.stores, is_claimed=False)
+            require_gc_held(snapshots.job, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
         for each in source.stores.sources:
             if not each.place and (each.path / RECORD_NAME).exists():

@@ -29,5 +29,5 @@ def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None
         except ReaderLostError as e:
             if retries == _RETRIES:
                 raise WorkerDiedError(f"{e}; check the host, and run the command again") from None
-            notify(f"{e}; the backup opens the stores again and continues")
+            notify(f"{e}; bkctl opens the stores again and continues")
         retries += 1

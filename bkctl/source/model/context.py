@@ -56,6 +56,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
     - `may_omit`: whether keys that turn out to be unreadable during the scan are omitted.
     - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
+    - `is_resumable`: whether the command can continue a failed scan with `--resume`.
     - `fineness`: 0 on the first snapshots. After they have released their files, how many times
       smaller than usual the ranges are made.
     - `is_part`: whether the cluster's other stores are read on other machines (`--part`).
@@ -75,6 +76,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     knows_gc: bool = False
     may_omit: bool = False
     keeps_files: bool = False
+    is_resumable: bool = True
     fineness: int = 0
     is_part: bool = False
     home: ClusterRegions | None = None

@@ -143,7 +143,7 @@ def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) ->
         return
     point = None if scope.is_raw else stored_safe_point(stores)
     if point is None:
-        resumes = is_claimed and not job.is_part
+        resumes = is_claimed and job.is_resumable and not job.is_part
         again = "continue with --resume" if resumes else "run the command again"
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "

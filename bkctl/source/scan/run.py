@@ -90,10 +90,11 @@ def _scan_first(
         task = prepare_lock_resolution(job, task, ranges, context, read)
     except ReaderLostError as e:
         # The lost store may hold the primary key of a lock in any range.
-        context.notify(f"{e}; the backup opens the stores again and reads all ranges from them")
+        context.notify(f"{e}; bkctl opens the stores again and reads all ranges from them")
         NeededFiles(job.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
-        return Rescan(job, task, context, read.doubtful, minority_keys(read))(planned), task
+        result = Rescan(job, task, context, read.doubtful, minority_keys(read))(planned)
+        return replace(result, has_losses=True), task
     except LowSpaceError as e:
         NeededFiles(job.stores.sources, task, ()).update()
         return released_before(ranges, e), task
