@@ -134,6 +134,10 @@ def hash_range(key: bytes, first: bytes = b"", end: bytes = b"") -> tuple[bytes,
     return prefix + encode(first), prefix + encode(end) if end else prefix[:-1] + b"i"
 
 
+POLICIES = hash_range(b"Policies")
+"""The raw user key range that holds the placement policies."""
+
+
 def string_key(key: bytes) -> bytes:
     """Return the raw user key under which TiDB stores a single meta value, such as NextGlobalID."""
     return META + encode(key) + _STRING

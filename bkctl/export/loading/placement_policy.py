@@ -12,10 +12,6 @@ import msgspec
 from bkctl.errors import CorruptionError
 from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.settings.placement_policies import PlacementPolicy
-from bkctl.tidb.tablecodec import hash_range
-
-POLICIES = hash_range(b"Policies")
-"""The raw user key range that holds the placement policies."""
 
 
 def policies_of(tables: Iterable[ExportedTable]) -> frozenset[str]:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.export.loading.placement_policy import POLICIES
 from bkctl.export.model.schemas import BorrowedSchemas, Schemas, read_schemas, schemas_at_end
 from bkctl.export.sources.schema_choice import describe_damaged_schemas
 from bkctl.process.events import Listener
@@ -17,6 +16,7 @@ from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.source.model.context import RunContext
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.tablecodec import POLICIES
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
 from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
-from bkctl.export.loading.placement_policy import POLICIES, policies_of
+from bkctl.export.loading.placement_policy import policies_of
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
@@ -37,7 +37,7 @@ from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, table_of
+from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
@@ -78,7 +78,7 @@ class StoreContents(Contents):
         self._is_now = export.is_now
         if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
-        job = replace(source.reading(scope), may_omit=request.source.salvages)
+        job = replace(source.reading(scope), may_omit=request.skips_damaged)
         read = source.plan(job, found)
         self._planned_losses = self.lost = (
             *self._lost(read.lost),

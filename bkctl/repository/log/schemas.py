@@ -22,9 +22,8 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
 from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, to_json
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range
+from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, hash_range
 
-_POLICIES = hash_range(b"Policies")
 # ADD PARTITION, TRUNCATE PARTITION and REORGANIZE PARTITION.
 _CREATE_PARTITIONS = frozenset({19, 23, 64})
 
@@ -98,7 +97,7 @@ def schema_reader_at(
         raise UsageError(f"backup {chain.backups[-1]} ends after {ts}; specify an older backup")
     changes = {
         version.key: version.value
-        for keys in ((SCHEMAS, SCHEMAS_END), _POLICIES)
+        for keys in ((SCHEMAS, SCHEMAS_END), POLICIES)
         for version in log.versions(replay_start(chain, log), ts, *keys, work_dir)
         if not version.is_lock
     }

@@ -19,9 +19,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.replay.versions import LogWindow
 from bkctl.tidb.schema.counters import stored_counters
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo, to_json
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range
-
-_POLICIES = hash_range(b"Policies")
+from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, hash_range
 
 
 class _Policy(Struct, frozen=True):
@@ -51,7 +49,7 @@ def schemas_after(
     """
     changes: dict[bytes, bytes | None] = {}
     changes.update(_counters_and_policies(base, br_tables) if br_tables else ())
-    for keys in ((SCHEMAS, SCHEMAS_END), _POLICIES):
+    for keys in ((SCHEMAS, SCHEMAS_END), POLICIES):
         changes.update((version.key, version.value) for version in log.newest(*keys))
     return SchemaReader(overlaid(base_records(base), changes))
 

@@ -46,12 +46,12 @@ def omit_unreadable_keys(
 
 def allow_omission(job: _Job) -> _Job:
     """Return `job` for a result that is known to be partial, which may omit more keys."""
-    return replace(job, may_omit=job.request.source.salvages)
+    return replace(job, may_omit=job.request.skips_damaged)
 
 
 def has_unreadable_keys(job: Reading, result: RunResult) -> bool:
     """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
-    if not job.request.source.salvages or job.may_omit or result.cancelled:
+    if not job.request.skips_damaged or job.may_omit or result.cancelled:
         return False
     kinds = {CorruptionError.kind, *([LOCKED] if _omits_locked_keys(job) else [])}
     return bool(result.failures) and all(each.kind in kinds for each in result.failures)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from bkctl.tidb.schema.meta_reader import Document, TableInfo
+from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 
 _PUBLIC = 5
 # The column flags NOT NULL and UNSIGNED.
@@ -42,8 +42,8 @@ def change_between(in_backup: TableInfo, current: TableInfo) -> str:
         ("column", "cols", "name", _column),
         ("index", "index_info", "idx_name", _index),
     ):
-        before = {each.get("id"): each for each in _objects(in_backup.document, member)}
-        after = {each.get("id"): each for each in _objects(current.document, member)}
+        before = {each.get("id"): each for each in objects_in(in_backup.document, member)}
+        after = {each.get("id"): each for each in objects_in(current.document, member)}
         for document in (after[key] for key in after.keys() - before.keys()):
             return f"{what} {_name(document, name)} was added"
         for document in (before[key] for key in before.keys() - after.keys()):
@@ -61,7 +61,7 @@ def change_between(in_backup: TableInfo, current: TableInfo) -> str:
 def is_changing(table: TableInfo) -> bool:
     """Return whether a schema change of the table is in progress."""
     document = table.document
-    parts = [document, *_objects(document, "cols"), *_objects(document, "index_info")]
+    parts = [document, *objects_in(document, "cols"), *objects_in(document, "index_info")]
     if any(part.get("state") != _PUBLIC for part in parts):
         return True
     partition = document.get("partition")
@@ -80,9 +80,10 @@ def _column(document: Document, table: TableInfo) -> tuple[object, ...]:
 
 def _index(document: Document, table: TableInfo) -> tuple[object, ...]:
     # An index refers to columns by offset, which shifts when other columns are added or dropped.
-    ids = {each.get("offset"): each.get("id") for each in _objects(table.document, "cols")}
+    ids = {each.get("offset"): each.get("id") for each in objects_in(table.document, "cols")}
     columns = [
-        (ids.get(each.get("offset")), each.get("length")) for each in _objects(document, "idx_cols")
+        (ids.get(each.get("offset")), each.get("length"))
+        for each in objects_in(document, "idx_cols")
     ]
     return columns, _select_members(document, _INDEX)
 
@@ -90,12 +91,6 @@ def _index(document: Document, table: TableInfo) -> tuple[object, ...]:
 def _select_members(document: Mapping[str, object], members: Sequence[str]) -> list[object]:
     """Return the values of the named JSON fields, with None for a missing, zero or empty one."""
     return [document.get(member) or None for member in members]
-
-
-def _objects(document: Document, member: str) -> list[Document]:
-    """Return the objects in the JSON array `document[member]`, or [] if it is null or missing."""
-    entries = document.get(member)
-    return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
 
 
 def _name(document: Document, member: str) -> object:

@@ -133,7 +133,7 @@ class TableInfo(Struct, frozen=True, dict=True):
 
     def column_id(self, name: str) -> int:
         """Return the ID of the column with this lower-case name, or raise CorruptionError."""
-        for column in _objects(self.document, "cols"):
+        for column in objects_in(self.document, "cols"):
             if _name(column, "name", b"column").lower() == name:
                 return _id(column, b"column")
         raise CorruptionError(
@@ -233,7 +233,7 @@ class SchemaReader:
         document = with_counters(table.document, self._counters.get(table.id, {}))
         if "cache_table_status" in document:
             document["cache_table_status"] = 0
-        if indexes := _objects(document, "index_info"):
+        if indexes := objects_in(document, "index_info"):
             document["index_info"] = [each for each in indexes if each.get("state") == PUBLIC]
         return document
 
@@ -363,7 +363,7 @@ def _name(document: Document, member: str, meta_entry_name: bytes) -> str:
     return text
 
 
-def _objects(document: Document, member: str) -> list[Document]:
+def objects_in(document: Document, member: str) -> list[Document]:
     """Return the objects in the JSON array `document[member]`, or [] if it is null or missing."""
     entries = document.get(member)
     return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
