@@ -135,6 +135,19 @@ def test_a_real_cluster(tmp_path: Path) -> None:
     )
     done = real(repository, stores[2:], "--region-map", "store", "--allow-minority")
     assert (done.code, done.document["status"]) == (5, "differs")
+    # A store that cannot be opened is left out, as in a backup.
+    for path in (stores[2] / "db").glob("MANIFEST-*"):
+        path.write_bytes(b"corrupt" * 100)
+    done = real(repository, stores)
+    assert (done.code, done.document["differences"]["total"]) == (0, 0), done.document
+    assert "tikv3" in done.stderr
+    # Keys that the other stores have lost too are not differences.
+    for store in stores[:2]:
+        for path in (store / "db").glob("*.sst"):
+            path.write_bytes(bytes(path.stat().st_size))
+    done = real(repository, stores)
+    assert (done.code, done.document["differences"]["total"]) == (1, 0), done.document
+    assert "were not compared" in done.document["errors"][0]
 
 
 def test_incompatible_options_are_refused(tmp_path: Path) -> None:

@@ -1,8 +1,7 @@
 """Plan the comparison of a backup with stores: the key ranges, and the store for each.
 
-With several stores, replica selection chooses the store for each Region, as it does for a backup
-(`bkctl.cluster`). Keys without a usable replica are reported as not compared, and do not count as
-differences.
+With several stores, the source selects the store for each Region, as it does for a backup. Keys
+without a usable replica are reported as not compared, and do not count as differences.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.cluster.regions import ClusterRegions
-from bkctl.cluster.stores import Stores, open_stores
+from bkctl.cluster.stores import Stores
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.file import DEFAULT, WRITE
@@ -25,14 +24,18 @@ from bkctl.maintain.compare.chain_plan import Chain, ChainPlan
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.mvcc.format.lock_summary import LocksByKey
 from bkctl.regions.plan import make_plan, to_raw_key
-from bkctl.regions.region_map import is_before_end
+from bkctl.regions.region_map import is_before_end, whole_key_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
 from bkctl.source.dispatch.executor import Executor
-from bkctl.source.model.request import RegionMapLoader
+from bkctl.source.model.key_lookup import KeyReasons
+from bkctl.source.model.request import RegionMapLoader, SourceRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.assignment import Assignment
+from bkctl.source.stores import StoreSource
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.open_store import SourceOptions
 
@@ -77,34 +80,70 @@ class Comparable(Struct, frozen=True):
     trouble: str = ""
 
 
-def open_against(against: Against, meta: BackupMeta) -> Stores:
-    """Open a snapshot of each store that the backup is compared with.
+def source_request(against: Against, meta: BackupMeta, jobs: int) -> SourceRequest:
+    """Return the request for the stores as of the backup's end timestamp.
 
-    Raise UsageError if the data has timestamps but the backup has no end timestamp. Raise
-    CorruptionError if a Region's Raft log cannot be applied. If replicas are being selected, such a
-    Region is skipped instead. Errors from `open_stores` propagate.
+    Raise UsageError if the data has timestamps but the backup has no end timestamp.
     """
-    if not meta.end_version and not has_plain_keys(meta.is_raw_kv, meta.api_version):
+    is_plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
+    if not meta.end_version and not is_plain:
         raise UsageError(
             "cannot compare this backup with a store: it has no backup timestamp (br does not "
             "record one for RawKV backups). Run verify without --against"
         )
-    opener = open_stores if against.remote is None else against.remote.open_stores
-    stores = opener(
-        (against.source, *against.others),
-        lambda: False,
+    family = _family_groups(meta)[0][0] if meta.is_raw_kv else DEFAULT
+    scope = Scope(meta.end_version, is_raw=meta.is_raw_kv, family=family)
+    # RawKV values are read in the backup's format, so the stores' configuration is not needed.
+    first, *others = (
+        replace(each, api_version=meta.api_version) if meta.is_raw_kv else each
+        for each in (against.source, *against.others)
+    )
+    return SourceRequest(
+        source=first,
+        others=tuple(others),
+        load_regions=against.load_regions or (lambda source: (whole_key_space(), [])),
+        scope=scope.of_version(meta.api_version),
         chooses=against.chooses,
         allow_minority=against.allow_minority,
+        allow_gaps=True,
+        jobs=jobs,
     )
-    try:
-        if stores.regions is None:
-            raise_for_replay_errors(stores.replica_statuses)
-        families = (family for group in _family_groups(meta) for family in group)
-        stores.require(*(() if meta.is_raw_kv else ("lock",)), *families)
-    except BaseException:
-        stores.close()
-        raise
-    return stores
+
+
+def check_stores(source: StoreSource, meta: BackupMeta) -> Assignment | None:
+    """Check the open stores; return where their keys are intact, if one of several is damaged.
+
+    Raise CorruptionError if a Region's Raft log cannot be applied. If replicas are being selected,
+    such a Region is skipped instead.
+    """
+    if source.stores.regions is None:
+        raise_for_replay_errors(source.stores.replica_statuses)
+    source.stores.require(*(family for group in _family_groups(meta) for family in group))
+    return source.check(source.request.scope).regions.assignment if source.request.others else None
+
+
+def avoid_damage(parts: Iterable[Comparable], assignment: Assignment) -> Iterator[Comparable]:
+    """Split `parts`, so that keys are compared only with a replica that is current and undamaged.
+
+    Damage to a store must not be reported as a difference from the backup.
+    """
+    doubtful = assignment.doubtful
+    lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)
+    for part in parts:
+        whole = KeyRange(part.segment.start_key, part.segment.end_key)
+        pieces = [
+            (keys, replace(part, trouble=(lost.of([keys]) or uncertain.of([keys]))[0].reason))
+            for keys in doubtful.within(whole).ranges
+        ]
+        left = KeySet((whole,)) - doubtful.within(whole)
+        for number, moved in enumerate(assignment.moved):
+            own = left & moved.within(whole)
+            pieces += ((keys, replace(part, number=number, trouble="")) for keys in own.ranges)
+            left -= own
+        pieces += ((keys, part) for keys in left.ranges)
+        for keys, piece in sorted(pieces, key=lambda each: each[0].start_key):
+            segment = replace(part.segment, start_key=keys.start_key, end_key=keys.end_key)
+            yield replace(piece, segment=segment)
 
 
 def plan_comparison(

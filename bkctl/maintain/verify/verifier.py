@@ -7,8 +7,7 @@ cannot be completed (the storage fails, a worker dies) is an error and never cou
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -23,9 +22,12 @@ from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.maintain.compare.chain_plan import Chain, read_chain
 from bkctl.maintain.compare.comparison_plan import Against as Against
 from bkctl.maintain.compare.comparison_plan import (
+    Comparable,
+    avoid_damage,
+    check_stores,
     not_compared_message,
-    open_against,
     plan_comparison,
+    source_request,
 )
 from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
 from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
@@ -55,13 +57,17 @@ from bkctl.repository.catalog.missing_files import find_backups_with_missing_fil
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.log.backup import find_log
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.source.model.context import RunContext
+from bkctl.source.plan.assigned_plan import describe_repairs
+from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from bkctl.cluster.stores import Stores
     from bkctl.codec.cipher import Cipher
 
 _SHOWN_FILES = 5
@@ -288,9 +294,8 @@ class Verifier:
                 part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
             results += self._run(jobs, meta, listener)
             if against is not None:
-                differences, compared = despite_lost_readers(
-                    partial(self._compare, backup_dir, description, meta, against, listener),
-                    self._notify,
+                differences, compared = self._compare(
+                    backup_dir, description, meta, against, listener
                 )
                 results += compared
         damages = [*description.findings, *(f for result in results for f in result.findings)]
@@ -424,42 +429,64 @@ class Verifier:
         listener: Listener,
     ) -> tuple[Differences, list[JobResult]]:
         chain, why_alone = self._chain(backup_dir.name, meta, against)
-        with open_against(against, meta) as stores:
-            jobs: list[CompareJob] = []
-            store_indexes: list[int] = []
-            not_compared: list[JobResult] = []
-            for part in plan_comparison(stores, against, backup_dir, meta, description, chain):
-                if part.trouble:
-                    not_compared.append(JobResult(error=not_compared_message(part)))
-                    continue
-                source = stores.sources[part.number]
-                store_indexes.append(part.number)
-                jobs.append(
-                    CompareJob(
-                        len(jobs),
-                        self._spec,
-                        backup_dir.name,
-                        source.db_dir,
-                        source.path,
-                        part.snapshot,
-                        part.segment,
-                        self._cipher,
-                    )
-                )
-            reads = StoreReads(stores.sources, jobs, store_indexes, _has_plain_keys(meta))
-            if against.remote is None:
-                # A worker keeps one store open, so run the jobs store by store.
-                by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
-                results = self._run(by_store, meta, listener, reads)
-            else:
-                hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
-                results = VerifyRun(hosts, jobs, _has_plain_keys(meta), listener, reads).run()
-            results += not_compared
-        found = add_up(Count(result.differing, result.differences) for result in results)
+
+        def compare(source: StoreSource) -> list[JobResult]:
+            assignment, stores = check_stores(source, meta), source.stores
+            parts = plan_comparison(stores, against, backup_dir, meta, description, chain)
+            if assignment is not None:
+                for message in describe_repairs(assignment):
+                    self._notify(message)
+                parts = avoid_damage(parts, assignment)
+            return self._compare_parts(parts, stores, backup_dir, meta, against, listener)
+
+        # Only the stores are opened by a local executor; the verifier's own workers read them.
+        executor = against.remote or LocalExecutor(self._pool, self._jobs)
+        context = RunContext(executor, listener, lambda: False, self._notify)
+        # A comparison stores nothing, so the source may repeat all of it if a host is lost.
+        with opened_stores(source_request(against, meta, self._jobs), context, compare) as results:
+            found = add_up(Count(result.differing, result.differences) for result in results)
         if chain is None:
             return replace(found, alone=why_alone), results
         counted = [result.causes for result in results]
         return add_up_chain(found, counted, chain.is_collected), results
+
+    def _compare_parts(
+        self,
+        parts: Iterable[Comparable],
+        stores: Stores,
+        backup_dir: BackupDir,
+        meta: BackupMeta,
+        against: Against,
+        listener: Listener,
+    ) -> list[JobResult]:
+        jobs: list[CompareJob] = []
+        store_indexes: list[int] = []
+        not_compared: list[JobResult] = []
+        for part in parts:
+            if part.trouble:
+                not_compared.append(JobResult(error=not_compared_message(part)))
+                continue
+            source = stores.sources[part.number]
+            store_indexes.append(part.number)
+            jobs.append(
+                CompareJob(
+                    len(jobs),
+                    self._spec,
+                    backup_dir.name,
+                    source.db_dir,
+                    source.path,
+                    part.snapshot,
+                    part.segment,
+                    self._cipher,
+                )
+            )
+        reads = StoreReads(stores.sources, jobs, store_indexes, _has_plain_keys(meta))
+        if against.remote is None:
+            # A worker keeps one store open, so run the jobs store by store.
+            by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
+            return self._run(by_store, meta, listener, reads) + not_compared
+        hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
+        return VerifyRun(hosts, jobs, _has_plain_keys(meta), listener, reads).run() + not_compared
 
     def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
         """Load the backup chain of an incremental backup, in order to compare it with a store.
