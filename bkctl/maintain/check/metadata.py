@@ -14,6 +14,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Finding
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.misplaced_files import describe_misplaced, find_misplaced_files
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, BackupMeta, RawRange
@@ -93,7 +94,12 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Descripti
             findings += _check_objects(backup_dir, statistics)
     prefix = backup_dir.object_name("")
     sizes = {info.name.removeprefix(prefix): info.size for info in backup_dir.list_files()}
-    findings += _check_sizes(meta.files, sizes)
+    wrong_sizes = list(_check_sizes(meta.files, sizes))
+    if wrong_sizes and (misplaced := find_misplaced_files(backup_dir, meta)):
+        findings.append(Finding(META_NAME, None, describe_misplaced(backup_dir.storage, misplaced)))
+        for each in misplaced:
+            sizes.pop(each.found.removeprefix(prefix), None)
+    findings += wrong_sizes
     extra_files = _find_extra_files(stored, statistics, sizes)
     return Description(meta, report, tuple(findings), stored, statistics, extra_files)
 

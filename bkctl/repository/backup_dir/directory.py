@@ -110,6 +110,11 @@ class BackupDir:
         self._storage = storage
 
     @property
+    def storage(self) -> Storage:
+        """The repository that holds the backup."""
+        return self._storage
+
+    @property
     def where(self) -> str:
         """The repository URL and backup name, as a prefix for messages."""
         return f"{self._storage.url}: backup {self.name}"

@@ -25,7 +25,12 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backup_dir.misplaced_files import (
+    MisplacedFile,
+    describe_misplaced,
+    find_misplaced_files,
+)
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import (
@@ -118,7 +123,11 @@ class ChainReader:
         self._contents = [self._open_versions(layer) for layer in layers]
 
     def with_chain(self, chain: RepairedChain) -> ChainReader:
-        """Return a reader of the same backups that reads the repaired `chain` instead."""
+        """Return a reader of the same backups that reads the repaired `chain` instead.
+
+        Raise DamagedBackupError if files are only misplaced, because their keys are not lost.
+        """
+        self.require_in_place()
         return ChainReader(chain, self.cipher, self.passed_over, self.warnings)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
@@ -316,6 +325,17 @@ class ChainReader:
             return "br backed up only tables, and the key belongs to none of them"
         return "" if hole is None else str(hole)
 
+    def require_in_place(self, keys: KeySet = ALL_KEYS) -> None:
+        """Raise DamagedBackupError if files that have `keys` are in the wrong directories."""
+        if any(keys.meets(each.file.keys) for each in self._misplaced):
+            raise DamagedBackupError(describe_misplaced(self.newest[0].storage, self._misplaced))
+
+    @cached_property
+    def _misplaced(self) -> list[MisplacedFile]:
+        return [
+            each for own in self._layers for each in find_misplaced_files(own.backup_dir, own.meta)
+        ]
+
     @contextlib.contextmanager
     def _reporting_corruption(self) -> Iterator[None]:
         """Convert errors from reading the backup's files to DamagedBackupError.
@@ -325,6 +345,7 @@ class ChainReader:
         try:
             yield
         except NotFoundError as e:
+            self.require_in_place()
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
         except CorruptionError as e:
             if self.cipher is not None:

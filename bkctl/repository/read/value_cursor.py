@@ -66,6 +66,7 @@ class ValueCursor:
                 return stored[at:]
             return self._value(data_key, stored)
         except NotFoundError as e:
+            self._chain.require_in_place()
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
         except CorruptionError as e:
             for each in self._chain.chain.backups:

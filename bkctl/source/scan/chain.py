@@ -127,6 +127,7 @@ def plan_chain(
     family = min(map(file_column_family, files), default=_DEFAULT) if meta.is_raw_kv else _DEFAULT
     scope = Scope(reader.end_ts, is_raw=meta.is_raw_kv, family=family, api_version=meta.api_version)
     keys &= reader.coverage.complete_keys
+    reader.require_in_place(keys)
     ref = ChainRef(spec, reader.backups, reader.cipher, advice=SKIP_DAMAGED_ADVICE)
     lost = list(known_losses)
     if salvage is not None:
