@@ -217,7 +217,7 @@ def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) ->
     assert request.tables is not None
     _warn_of_damaged_schemas(source, found)
     # The backup includes the meta keys, so it reports those that are omitted here.
-    with source.schemas(found, job.scope.end_ts, may_omit=request.source.salvages) as schemas:
+    with source.schemas(found, job.scope.end_ts, may_omit=request.skips_damaged) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
     # Narrow the key range too, so that this is not mistaken for a backup of all keys.
     window = keys.ranges[0].start_key, keys.ranges[-1].end_key
