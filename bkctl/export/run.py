@@ -33,6 +33,7 @@ from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
@@ -123,6 +124,7 @@ def export(
             failures=tuple(result.failures),
             is_cancelled=result.cancelled,
         )
+        report = replace(report, lost=(*report.lost, *result.lost))
         report = replace(report, notes=(*report.notes, *schemas.notes))
         report = _with_schema_losses(report, request, contents, by_id)
         if report.is_whole:
@@ -309,6 +311,8 @@ def _counts(tables: ExportedTables, files: Sequence[BackupFile]) -> list[TableCo
 def _report(
     request: ExportRequest, contents: Contents, counts: Iterable[TableCounts]
 ) -> ExportReport:
+    names = {table_id: table.shown_name for table_id, table in contents.tables.by_id.items()}
+    exported = [each for each in contents.schemas.tables if each.physical_ids[-1] in names]
     return ExportReport(
         to=str(request.to),
         end_ts=contents.source.scope.end_ts,
@@ -327,6 +331,9 @@ def _report(
             for each in contents.tables.tables
             if each.refusal
         ),
+        lost=tuple(contents.source.lost),
+        uncertain=tuple(contents.source.uncertain),
+        known_tables=TablesByKey(names, exported),
     )
 
 
@@ -369,7 +376,8 @@ def _finish(
         *(line for text in lists for line in text.splitlines()),
     )
     if damaged:
-        destination.write(_DAMAGED_FILE, "".join(f"{line}\n" for line in damaged))
+        lines = (*damaged, *_row_lines(report))
+        destination.write(_DAMAGED_FILE, "".join(f"{line}\n" for line in lines))
         named.append(_DAMAGED_FILE)
     if report.left_out:
         destination.write(_LEFT_OUT_FILE, "".join(f"{each}\n" for each in report.left_out))
@@ -382,6 +390,13 @@ def _finish(
     named += texts
     destination.finish(_metadata(report, started_at), named)
     return replace(report, damaged=damaged)
+
+
+def _row_lines(report: ExportReport) -> Iterator[str]:
+    """Yield a line with an SQL condition for each range of lost or uncertain rows."""
+    for kind, ranges in (("lost", report.lost), ("uncertain", report.uncertain)):
+        for keys in KeySet.of(each.keys for each in ranges).ranges:
+            yield from (f"{kind}: {rows}" for rows in report.known_tables.rows(keys))
 
 
 def _metadata(report: ExportReport, started_at: float) -> str:

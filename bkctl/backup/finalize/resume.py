@@ -145,7 +145,7 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
         )
     if (parsed := parse_claim(claim)) is not None and parsed.is_deleted:
         raise UsageError(
-            f"{backup_dir.where} is partially deleted; run bkctl prune to finish deleting it, and "
+            f"{backup_dir.where} is being deleted; run bkctl prune to finish deleting it, and "
             "start a new backup with a different --name"
         )
     recorded = settings_in(claim)

@@ -84,7 +84,7 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
         )
     if (parsed := parse_claim(claim)) is not None and parsed.is_deleted:
         raise UsageError(
-            f"{backup_dir.where} is partially deleted; run bkctl prune to finish deleting it"
+            f"{backup_dir.where} is being deleted; run bkctl prune to finish deleting it"
         )
     settings = settings_in(claim)
     if settings.get(PART_SETTING) is not True:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.range_failure import RangeFailure
 
 
@@ -40,6 +42,7 @@ class ExportReport(Struct, frozen=True):
     - `backups`: the names of the source backups; empty if stores were read.
     - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
     - `left_out`: the tables that bkctl cannot export. They do not make the export incomplete.
+    - `lost`, `uncertain`: the damaged key ranges, whose rows `known_tables` finds.
     """
 
     to: str
@@ -55,6 +58,9 @@ class ExportReport(Struct, frozen=True):
     is_cancelled: bool = False
     seconds: float = 0.0
     left_out: tuple[LeftOutTable, ...] = ()
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    known_tables: TablesByKey = field(default_factory=lambda: TablesByKey({}))
 
     @property
     def is_whole(self) -> bool:

@@ -29,7 +29,7 @@ def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
     """Return `request` with all keys uncertain; without --skip-damaged, raise `error` instead."""
     if not request.source.salvages:
         raise GcPassedError(
-            f"{error}. To get the versions that are still on disk, as a partial result, use "
+            f"{error}. To get the versions that are still on disk, as uncertain keys, use "
             "--skip-damaged with --db"
         ) from None
     return replace(request, uncertain=(*request.uncertain, _ALL_UNCERTAIN), gc_hold=None)

@@ -38,7 +38,7 @@ def repository_page(catalog: Catalog, now: float) -> str:
         [
             html.figures(
                 [
-                    (format_count(len(complete)), "complete backups"),
+                    (format_count(sum(each.is_whole for each in complete)), "complete backups"),
                     (format_size(sum(fact.size for fact in facts)), "stored"),
                     (format_count(sum(fact.total_kvs for fact in facts)), "records"),
                     (_age(complete, now), "since the newest backup"),

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
+from bkctl.repository.read.lost_keys import TablesByKey
+from bkctl.ui.reports.lost_rows import damage_lines, range_documents
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.redaction import MARK
 
@@ -40,6 +42,11 @@ def export_document(report: ExportReport) -> dict[str, object]:
         ],
         "notes": list(report.notes),
         "damaged_rows": list(report.damaged),
+        **{
+            kind: range_documents(ranges, report.known_tables)
+            for kind, ranges in (("lost", report.lost), ("uncertain", report.uncertain))
+            if ranges
+        },
         "left_out_tables": [
             {"database": each.database, "table": each.table, "reason": each.reason}
             for each in report.left_out
@@ -76,6 +83,7 @@ def without_names(report: ExportReport) -> ExportReport:
     return replace(
         report,
         tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
+        known_tables=TablesByKey({}),
         notes=tuple(map(hidden, report.notes)),
         left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),
         damaged=tuple(map(hidden, report.damaged)),
@@ -96,6 +104,8 @@ def print_export(page: Page, report: ExportReport) -> None:
         page.line(line if "uncertain keys" in line else f"left out: {line}")
     if len(report.damaged) > _MAX_SHOWN:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
+    for line in damage_lines(report.lost, report.uncertain, report.known_tables):
+        page.line(line)
     as_of = f"as of {format_ts(report.end_ts)}" if report.end_ts else "as of the backup"
     if report.is_planned:
         outcome = "would be exported (dry run)"

@@ -34,17 +34,21 @@ def row_lines(ranges: Iterable[KeyRange], tables: TablesByKey) -> Iterator[str]:
 
 
 def damage_lines(
-    lost: Iterable[UncoveredKeys], uncertain: Iterable[UncoveredKeys]
+    lost: Iterable[UncoveredKeys],
+    uncertain: Iterable[UncoveredKeys],
+    tables: TablesByKey | None = None,
 ) -> Iterator[str]:
-    """Yield the lines for the lost rows and then for the uncertain rows of the loaded tables."""
-    tables = known_tables()
+    """Yield the lines for the lost and the uncertain rows of `tables`, or of the loaded tables."""
+    tables = tables or known_tables()
     for kind, ranges in (("lost", lost), ("uncertain", uncertain)):
         yield from (f"{kind}: {line}" for line in row_lines((e.keys for e in ranges), tables))
 
 
-def range_documents(ranges: Iterable[UncoveredKeys]) -> list[dict[str, object]]:
-    """Return a JSON object for each range, with its rows in the loaded tables."""
-    tables = known_tables()
+def range_documents(
+    ranges: Iterable[UncoveredKeys], tables: TablesByKey | None = None
+) -> list[dict[str, object]]:
+    """Return a JSON object for each range, with its rows in `tables`, or in the loaded tables."""
+    tables = tables or known_tables()
     return [
         {**tables.document(each.keys), "region_id": each.region_id, "reason": each.reason}
         for each in ranges

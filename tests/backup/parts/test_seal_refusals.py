@@ -180,7 +180,7 @@ def test_partially_deleted_backup_is_rejected(taken: Fleet) -> None:
     lock = taken.folder / "backup.lock"
     lock.write_text(lock.read_text().replace("{", '{"deleted": true, ', 1))
     for done in (taken.seal(), taken.part(FIRST)):
-        assert (done.code, "is partially deleted" in done.stderr) == (2, True), done.stderr
+        assert (done.code, "is being deleted" in done.stderr) == (2, True), done.stderr
 
 
 def test_seal_writes_metrics_and_runs_hooks(taken: Fleet, tmp_path: Path) -> None:

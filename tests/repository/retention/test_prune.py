@@ -108,7 +108,7 @@ def test_a_half_deleted_backup_is_deleted_and_not_resumed(storage: Storage, tmp_
     publish(storage, tmp_path, "half", 0, ts(0))
     storage.write("half/backup.lock", json.dumps({"deleted": True}).encode())
     storage.delete("half/backupmeta")
-    with pytest.raises(UsageError, match="half is partially deleted; run bkctl prune to finish"):
+    with pytest.raises(UsageError, match="half is being deleted; run bkctl prune to finish"):
         check_same_settings(BackupDir(storage, "half"), {})
     with pytest.raises(UsageError, match="unfinished"):
         BackupDir(storage, "half").claim(b"{}")
