@@ -58,6 +58,7 @@ class MergeChain(Struct, frozen=True):
     - `has_schemas`: the chain contains all of TiDB's meta keys, which hold the table schemas.
     - `through`: for the restorable keys, the timestamps up to which the chain has every write.
     - `lineages`: what the newest backup recorded about the state of each store that it read.
+    - `stopped`: the newest backup has the last writes of stopped stores.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -74,6 +75,7 @@ class MergeChain(Struct, frozen=True):
     family: str = ""
     through: RecoveryPoints = NOT_COMPLETE
     lineages: tuple[StoreLineage, ...] = ()
+    stopped: bool = False
 
     @property
     def is_raw(self) -> bool:
@@ -167,6 +169,7 @@ def read_chain(
         family,
         coverage.through,
         loaded.links[-1].lineages,
+        (newest := loaded.backups[-1].report) is not None and newest.stopped,
     )
 
 

@@ -338,6 +338,7 @@ def _report(
         ),
         notes=chain.holes,
         lineages=chain.lineages,
+        stopped=chain.stopped,
         contents=tuple(sorted(result.contents, key=lambda each: each.keys.start_key)),
     )
     return with_statistics(report, result)

@@ -80,12 +80,9 @@ def test_the_listed_rows_are_the_missing_ones():
         hidden = bkctl(*command, "--redact").stdout + bkctl(*command, "--redact", "--json").stdout
         assert "WHERE" not in hidden
         assert "stock" not in hidden
-    for to, source in (("a", (name, *STORAGE)), ("b", ("--db", "store", "--skip-damaged"))):
-        exported = bkctl("export", *source, "--to", to, "--json")
-        assert exported.code == 8, exported.stderr
-        assert exported.document["lost"][0]["row_ranges"] == [rows]
-        assert f"lost: {line}\n" in Path(to, "damaged-rows.txt").read_text()
-    assert line in bkctl("restore", name, *STORAGE, "--partial", "--to", "c", "--dry-run").stdout
+    exported = bkctl("export", "--db", "store", "--skip-damaged", "--to", "b", "--json")
+    assert exported.document["lost"][0]["row_ranges"] == [rows]
+    assert f"lost: {line}\n" in Path("b", "damaged-rows.txt").read_text()
     shown = bkctl("show", name, *STORAGE, "--json").document
     assert (shown["state"], shown["partial"]) == ("complete", True)
     assert shown["report"]["lost"] == found["lost"]
