@@ -26,10 +26,10 @@ from bkctl.sst.format.footer import FOOTER_SIZE
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.datadir.open_and_link import size_of
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
-from bkctl.store.format.wal_reader import located_batches
+from bkctl.store.format.wal_reader import Opener, located_batches
 from bkctl.store.rescue.directory import MANIFESTS
 from bkctl.store.rescue.families import family_of_record
-from bkctl.store.rescue.survey import UNREADABLE, Opener, numbered, survey_sst
+from bkctl.store.rescue.survey import UNREADABLE, numbered, survey_sst
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.point_lookup import Lookup
 from bkctl.store.scan.table_cache import Tables

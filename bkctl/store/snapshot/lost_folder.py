@@ -21,8 +21,8 @@ from bkctl.store.snapshot.damaged_files import Tolerant, copy_of
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 
 if TYPE_CHECKING:
+    from bkctl.store.format.wal_reader import Opener
     from bkctl.store.rescue.set_aside import SetAside
-    from bkctl.store.rescue.survey import Opener
 
 LOST = "lost"
 _READ_FAMILIES = ("default", "write")
