@@ -21,6 +21,7 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
 from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
+from tests.support.fake_cluster.cluster import Cluster
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 
@@ -174,3 +175,19 @@ def test_commits_ahead_of_the_clock_are_not_omitted(tmp_path: Path) -> None:
     with open_history(sources(tmp_path / "store"), 1, ahead + 1) as history:
         assert len(list(history.changed(b"", b""))) == 1
         assert "is in the future" in history.notes[-1]
+
+
+def test_pd_holds_back_gc_while_stores_are_read(tmp_path: Path) -> None:
+    with TikvStore(tmp_path / "store") as store:
+        put(store, b"k", b"v", 200)
+    with Cluster(tmp_path / "cluster", stores=1) as cluster:
+        options = HistorySources(db=[str(tmp_path / "store")], pd=cluster.pd_address)
+        held = cluster.placement.service_safe_points
+        cluster.placement.safe_point = 100
+        with open_history(options, 100, 300) as history:
+            assert [point for point, _ in held.values()] == [100]
+            assert [each.key for each in history.changed(b"", b"")] == [b"k"]
+            assert not history.notes
+        with pytest.raises(GcPassedError, match="--log"), open_history(options, 99, 300):
+            pass
+        assert not held
