@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -16,6 +17,7 @@ from bkctl.commands.doctor.command_line import (
     export_arguments,
     new_directory,
 )
+from bkctl.commands.doctor.hosts import Hosts
 from bkctl.commands.doctor.settings import with_settings
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
@@ -29,6 +31,9 @@ from bkctl.commands.framework.declare import (
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import StoreId
 from bkctl.commands.options.store import Dbs, More, SourceAccess
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
@@ -57,6 +62,7 @@ longer than a backup. See docs/rescue.md.
 
 \b
 Example:
+  bkctl doctor --topology prod
   bkctl doctor --db '/mnt/tikv*'
   bkctl doctor --db /var/lib/tikv --storage s3://backups/rescued --json
 
@@ -89,6 +95,8 @@ def doctor(
     storage: Destination = None,
     store_id: StoreId = None,
     access: SourceAccess,
+    hosts: TopologyOptions,
+    tls: TlsOptions,
     jobs: Jobs = None,
     progress: Progress = ProgressMode.AUTO,
     output: Output,
@@ -96,16 +104,34 @@ def doctor(
     """Run `bkctl doctor`: examine the stores, and print the findings and the command to run."""
     from bkctl.ui.reports.diagnoses import Commands, diagnosis_document, print_diagnosis
 
+    ignored = overridden_options(ctx)
+    access, hosts = with_defaults(access, ignored), with_defaults(hosts, ignored)
+    given = [*(() if "db" in ignored else db or ()), *(() if "more" in ignored else more or ())]
+    store_id = None if "store_id" in ignored else store_id
+    cluster = hosts.cluster(
+        jobs,
+        access.work_dir,
+        None,
+        tls,
+        db=given,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
+        store_id=store_id,
+    )
+    remote = None if cluster is None else Hosts(cluster, hosts, tls)
     stores = access.openings(
-        required("--db", [*(db or ()), *(more or ())] or None), salvages=True, store_id=store_id
+        required("--db", given or None) if cluster is None else cluster.paths,
+        salvages=True,
+        store_id=store_id,
     )
     paths = [store.path for store in stores]
     destination = _destination(ctx, storage, paths)
 
     def options_of(rescue: Rescue) -> BackupOptions:
-        return backup_options(rescue, access, store_id)
+        options = backup_options(rescue, access, store_id)
+        return options if remote is None else remote.backup_options(rescue, options)
 
-    diagnosis, restart = _examine(stores, options_of, bounded_jobs(jobs), progress)
+    diagnosis, restart = _examine(stores, options_of, bounded_jobs(jobs), progress, remote)
     commands = Commands()
     if diagnosis.rescue is not None:
         options = options_of(diagnosis.rescue)
@@ -141,11 +167,15 @@ def _examine(
     options_of: Callable[[Rescue], BackupOptions],
     jobs: int,
     progress: ProgressMode,
+    remote: Hosts | None,
 ) -> tuple[Diagnosis, Restart]:
-    """Check each store, and then try backups of the stores together."""
+    """Check each store, and then try backups of the stores together.
+
+    The trials do not use the cluster's PD, through which they would resolve locks and hold back GC.
+    """
     from bkctl.doctor.diagnosis import diagnose
     from bkctl.doctor.restart import find_restart
-    from bkctl.doctor.store_check import check_store
+    from bkctl.doctor.store_check import StoreCheck, check_store
     from bkctl.doctor.trial import Trial, run_trial
     from bkctl.source.dispatch.local_executor import backup_workers
     from bkctl.source.model.context import RunContext
@@ -156,20 +186,33 @@ def _examine(
         step = f"trying a backup {how} --skip-damaged; its files are discarded"
         notify(Routine("checking the intact stores for a quorum" if rescue.plans_only else step))
         listener = make_listener(progress.value, may_retry=True)
+        cluster = None if remote is None else remote.cluster_of(rescue)
         try:
-            request = options_of(rescue).source_request(None, jobs)
+            request = options_of(rescue).source_request(cluster, jobs)
+            workers = (
+                backup_workers(jobs)
+                if cluster is None or on_hosts is None
+                else contextlib.nullcontext(on_hosts.among(cluster))
+            )
         except UsageError as e:
             return Trial(error=str(e))
-        with backup_workers(jobs) as executor:
+        with workers as executor:
             context = RunContext(executor, listener, stop.is_asked)
             return run_trial(request, context, scans=not rescue.plans_only)
 
-    with stop_on_signal() as stop:
-        checks = []
-        for store in stores:
-            notify(Routine(f"checking the files of {store.path}"))
-            checks.append(check_store(store, stop.is_asked))
-            if stop.is_asked():
-                raise CancelledError(stop.signum)
+    def check_here(store: SourceOptions) -> StoreCheck:
+        notify(Routine(f"checking the files of {store.path}"))
+        found = check_store(store, stop.is_asked)
+        if stop.is_asked():
+            raise CancelledError(stop.signum)
+        return found
+
+    started = contextlib.nullcontext() if remote is None else remote_workers(remote.cluster)
+    with started as on_hosts, stop_on_signal() as stop:
+        if remote is None or on_hosts is None:
+            checks = [check_here(store) for store in stores]
+        else:
+            notify(Routine("checking the files of all stores on their hosts"))
+            checks = remote.check(stores, on_hosts, stop.is_asked)
         diagnosis = diagnose(checks, try_out)
         return diagnosis, find_restart(diagnosis, try_out)
