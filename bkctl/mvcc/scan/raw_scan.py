@@ -21,7 +21,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.accounting import Accounting
-from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, attach_raw_key
 from bkctl.mvcc.format.version_batch import VersionKeys
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1TTL, API_V2, expired_by
 from bkctl.store.db.database import Database
@@ -33,6 +33,8 @@ _HAS_EXPIRY, _IS_DELETED = 1, 2
 class RawLayout(Struct, frozen=True):
     """The API version and the time range (TSOs) of a RawKV scan; `start_ts` is
     0 for a full backup.
+
+    `end_ts` is 0 for a backup that br took, which records none. All of its versions are visible.
     """
 
     api_version: int
@@ -105,7 +107,7 @@ class RawScanner:
         read = VersionKeys.read(keys, self._previous)
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         groups = np.cumsum(read.is_new)
-        visible = np.flatnonzero(read.commit_ts <= np.uint64(layout.end_ts))
+        visible = np.flatnonzero(read.commit_ts <= np.uint64(layout.end_ts or MAX_TS))
         visible_groups = groups[visible]
         # The newest version comes first. Group 0 continues the previous batch's last key.
         before = np.concatenate(([0 if self._is_chosen else -1], visible_groups[:-1]))

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from rocksdict import AccessType, Options, Rdict
 
 from bkctl.codec.memcomparable import decode, encode
@@ -16,6 +17,7 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verifier import Against, Verifier
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
@@ -24,6 +26,8 @@ from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import merged, report_of, sums
 from tests.support.backup_model import crc64
+from tests.support.console import bkctl
+from tests.support.handmade_backups import existing
 from tests.support.soak import rounds
 from tests.support.take_backup import Quiet, backup, whole
 
@@ -130,6 +134,20 @@ def test_random_histories_are_restored_as_of_each_backup(tmp_path: Path, seed: i
         for number in range(nights):
             found = verifier.verify(f"b{number}", Quiet(), against)
             assert found.status == "ok", found
+
+
+@pytest.mark.usefixtures("one_process")
+def test_a_backup_without_a_timestamp_is_exported_whole(tmp_path: Path) -> None:
+    history, repository = RawHistory(random.Random(1)), tmp_path / "repo"
+    history.play(tmp_path / "store", 30)
+    report = take(tmp_path / "store", repository, end_ts=history.now, name="b", jobs=1)
+    meta = replace(existing(repository, "b").read_meta(), end_version=0, br_version="BR")
+    (repository / "b" / "backupmeta").write_bytes(encode_meta(meta))
+    for name in ("report.json", "backup.lock"):
+        (repository / "b" / name).unlink()
+    outcome = bkctl("export", "--storage", repository, "--to", tmp_path / "out", "--json")
+    assert outcome.code == 0, outcome.stderr
+    assert outcome.document["tables"][0]["rows"] == report.total_kvs > 0
 
 
 def test_key_range_must_be_within_the_rawkv_prefix(tmp_path: Path) -> None:
