@@ -30,7 +30,7 @@ def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
     if not request.source.salvages:
         raise GcPassedError(
             f"{error}. To get the versions that are still on disk, as uncertain keys, use "
-            "--skip-damaged with --db"
+            "--skip-damaged"
         ) from None
     return replace(request, uncertain=(*request.uncertain, _ALL_UNCERTAIN), gc_hold=None)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -43,7 +44,7 @@ from tests.source.dask.machines import (
 from tests.source.dask.stores import STORE_IDS, figures, window_options, write_cluster_file
 from tests.support.console import Outcome, bkctl
 from tests.support.real_stores import require_real, truth, unpack
-from tests.support.soak import some
+from tests.support.soak import IS_SOAK, some
 from tests.support.take_backup import Quiet
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
@@ -224,7 +225,7 @@ def test_locks_are_resolved_as_in_a_local_run(
     assert sorted(ours, key=str) == sorted(theirs, key=str)
     assert len(ours) > 1
     assert any(lock.get("presumed") for lock in ours)
-    unresolved = back_up(cluster, file, tmp_path / "again", *options[:-1])
+    unresolved = back_up(cluster, file, tmp_path / "again", *options[:-1], "--no-resolve-locks")
     assert unresolved.code == 4, unresolved.stderr
 
 
@@ -587,3 +588,23 @@ def test_unreachable_scheduler_is_reported_in_one_line(
         assert done.code == 2
         assert f"Dask scheduler tcp://127.0.0.1:{port}: cannot connect" in done.stderr
         assert len(done.stderr.splitlines()) == 1
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
+def test_corrupt_stores_are_repaired_from_each_other(
+    cluster: DaskCluster, workers: Callable[..., list[Worker]], stores: list[Path], tmp_path: Path
+) -> None:
+    workers(*(f"store-{store_id}=1" for store_id in STORE_IDS))
+    copies = [shutil.copytree(store, tmp_path / store.name) for store in stores]
+    for path in (path for store in copies[:2] for path in (store / "db").glob("*.sst")):
+        if len(data := bytearray(path.read_bytes())) > 100_000:
+            data[len(data) // 3] ^= 1
+            path.write_bytes(data)
+    file, wanted = (
+        write_cluster_file(tmp_path / "cluster.toml", copies),
+        truth("dead3")["windows"][0],
+    )
+    done = back_up(cluster, file, tmp_path / "repository", *window_options(wanted))
+    assert done.code == 0, done.stderr
+    assert figures(done.document) == figures(wanted)
+    assert done.document["repairs"]
