@@ -331,7 +331,7 @@ def _report(
             for each in contents.tables.tables
             if each.refusal
         ),
-        lost=(*contents.omitted, *contents.source.lost),
+        lost=(*contents.source.omitted, *contents.source.lost),
         uncertain=tuple(contents.source.uncertain),
         known_tables=TablesByKey(names, exported),
     )

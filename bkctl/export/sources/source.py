@@ -16,7 +16,6 @@ from bkctl.export.model.tables import (
     databases_of,
     pairs_as_table,
 )
-from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import Output
@@ -33,7 +32,6 @@ class Contents:
     - `settings`: the values that identify the source, which must match when an export is resumed.
     - `notes`: warnings for the user.
     - `lost`: messages about the key ranges that are lost or uncertain.
-    - `omitted`: the keys that a partial backup does not have, because its stores had lost them.
     - `backups`: the names of the backups in the chain, oldest first; empty if stores are read.
     - `minority`: the IDs of the Regions for which the available stores have no Raft quorum.
     """
@@ -45,7 +43,6 @@ class Contents:
     settings: dict[str, object]
     notes: list[str]
     lost: tuple[str, ...]
-    omitted: tuple[UncoveredKeys, ...] = ()
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
 

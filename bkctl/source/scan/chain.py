@@ -52,6 +52,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
     ranges: Sequence[BackupRange]
     lost: Sequence[UncoveredKeys] = ()
     uncertain: Sequence[UncoveredKeys] = ()
+    omitted: Sequence[UncoveredKeys] = ()
     refused: Sequence[RangeFailure] = ()
     jobs: int = 1
     piece_size: int = MIN_PIECE_SIZE
@@ -126,6 +127,7 @@ def plan_chain(
     meta, files = reader.newest[1], list(reader.files)
     family = min(map(file_column_family, files), default=_DEFAULT) if meta.is_raw_kv else _DEFAULT
     scope = Scope(reader.end_ts, is_raw=meta.is_raw_kv, family=family, api_version=meta.api_version)
+    omitted = reader.damaged(keys - reader.coverage.complete_keys)
     keys &= reader.coverage.complete_keys
     reader.require_in_place(keys)
     ref = ChainRef(spec, reader.backups, reader.cipher, advice=SKIP_DAMAGED_ADVICE)
@@ -143,6 +145,7 @@ def plan_chain(
         [_to_backup_range(each, scope.has_plain_keys) for each in keys.ranges],
         [UncoveredKeys(each.keys, 0, each.reason) for each in lost],
         [UncoveredKeys(each.keys, 0, each.reason) for each in uncertain],
+        [UncoveredKeys(each.keys, 0, each.reason) for each in omitted],
     )
 
 

@@ -42,6 +42,10 @@ class PlannedSource(Protocol):
         """The keys that are skipped because of corruption. A scan can report more."""
 
     @property
+    def omitted(self) -> Sequence[UncoveredKeys]:
+        """The keys that a partial backup does not have, because its stores had lost them."""
+
+    @property
     def uncertain(self) -> Sequence[UncoveredKeys]:
         """The keys that are read, but whose rows may be missing, outdated or deleted."""
 
@@ -59,6 +63,7 @@ class PlannedStores:
         self._job, self._read = job, read
         self.scope, self.ranges, self.refused = job.scope, read.ranges, read.refused
         self.lost, self.uncertain = read.lost, read.uncertain
+        self.omitted: Sequence[UncoveredKeys] = ()
         self._estimates = [Estimates(each) for each in read.reads]
 
     def size_of(self, brange: BackupRange) -> int:

@@ -80,6 +80,7 @@ def test_the_listed_rows_are_the_missing_ones():
         hidden = bkctl(*command, "--redact").stdout + bkctl(*command, "--redact", "--json").stdout
         assert "WHERE" not in hidden
         assert "stock" not in hidden
+    assert line in bkctl("export", name, *STORAGE, "--allow-gaps", "--to", "a").stdout
     exported = bkctl("export", "--db", "store", "--skip-damaged", "--to", "b", "--json")
     assert exported.document["lost"][0]["row_ranges"] == [rows]
     assert f"lost: {line}\n" in Path("b", "damaged-rows.txt").read_text()
