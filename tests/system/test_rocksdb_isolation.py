@@ -21,6 +21,7 @@ SUBPROCESS_MODULES = {
     "cluster/raft_apply/encrypted_kv.py",
     "cluster/raft_log/rocksdb_wal.py",
     "maintain/verify/worker.py",
+    "mvcc/check/known_keys.py",
     "mvcc/check/lost_values.py",
 }
 SUBPROCESS_PACKAGES = ("cluster/raft_apply/", "source/worker/", "store/")
