@@ -29,8 +29,6 @@ from bkctl.backup.finalize.resume import (
     BY_TABLE,
     build_resume_settings,
     check_same_settings,
-    claim_info,
-    keep_finished,
     lost_settings,
     was_any_store_reverted,
     was_started_by_table,
@@ -76,6 +74,7 @@ from bkctl.source.plan.recovery_point import (
     is_older_than_base,
     with_store_states,
 )
+from bkctl.source.scan.checkpoints import claim_info, keep_finished
 from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.outcome import is_refused
 from bkctl.source.scan.run import scan_plan

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from msgspec import field
 
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.names import check_new_name
-from bkctl.source.model.request import SourceRequest
+from bkctl.source.model.request import SourceRequest, WindowReader
 from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
-from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-
-
-WindowReader = Callable[[SchemaReader], tuple[bytes, bytes]]
-"""A function that resolves table names to a start and an exclusive end raw user key."""
 
 
 class BackupRequest(SourceRequest, frozen=True, kw_only=True):

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
-from bkctl.backup.finalize.resume import filter_valid_checkpoints
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum, is_from_store
 from bkctl.backup.parts.range_union import select_disjoint
@@ -27,6 +26,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.source.model.range_progress import Span, find_containing_range, finished_span
+from bkctl.source.scan.checkpoints import filter_valid_checkpoints
 
 _STATE_SIZE = 5
 _FINAL = 1

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings, claim_info
+from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
@@ -34,6 +34,7 @@ from bkctl.repository.catalog.summary import settings_in
 from bkctl.source.model.base import Base
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.gc_check import protect_from_gc
+from bkctl.source.scan.checkpoints import claim_info
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bkctl import security
-    from bkctl.backup.request import WindowReader
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.model.request import WindowReader
     from bkctl.source.plan.build_plan import CheckedPlan
     from bkctl.source.stores import StoreSource
     from bkctl.source.topology.executor import RemoteCluster

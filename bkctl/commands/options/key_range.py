@@ -13,8 +13,8 @@ from bkctl.errors import UsageError
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_key_range
 
 if TYPE_CHECKING:
-    from bkctl.backup.request import WindowReader
     from bkctl.security import Tls
+    from bkctl.source.model.request import WindowReader
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.schema.named_keys import NamedKeys
 

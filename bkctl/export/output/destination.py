@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from bkctl.backup.finalize.resume import claim_info, keep_finished
 from bkctl.errors import StorageError, UsageError
 from bkctl.export.model.file_names import METADATA
 from bkctl.regions.plan import BackupRange
@@ -26,6 +25,7 @@ from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
 from bkctl.repository.locking.owner import parse_holder
+from bkctl.source.scan.checkpoints import claim_info, keep_finished
 from bkctl.storage.base import Storage
 
 _COMMAND = "export"

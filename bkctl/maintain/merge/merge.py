@@ -25,8 +25,6 @@ from bkctl.backup.finalize.resume import (
     MERGED_SHA256,
     check_same_settings,
     cipher_settings,
-    claim_info,
-    keep_finished,
     was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
@@ -50,6 +48,7 @@ from bkctl.source.model.output import Output
 from bkctl.source.model.range_progress import finished_span
 from bkctl.source.model.scope import Scope
 from bkctl.source.scan.chain import PlannedChain
+from bkctl.source.scan.checkpoints import claim_info, keep_finished
 from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, ChainRef
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage

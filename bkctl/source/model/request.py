@@ -22,8 +22,11 @@ if TYPE_CHECKING:
 
     from bkctl.cluster.stores import Stores
     from bkctl.source.gc_hold import GcHold
+    from bkctl.tidb.schema.meta_reader import SchemaReader
 
 RegionMapLoader = Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]
+WindowReader = Callable[["SchemaReader"], tuple[bytes, bytes]]
+"""A function that resolves table names to a start and an exclusive end raw user key."""
 
 
 class SourceRequest(Struct, frozen=True, kw_only=True):

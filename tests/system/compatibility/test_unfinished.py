@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.finalize.resume import keep_finished
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import whole_key_space
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.source.scan.checkpoints import keep_finished
 from bkctl.storage.url import open_storage, parse_storage
 from tests.cluster.test_replica_choice import replica_status
 from tests.support.console import bkctl
