@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
+from bkctl.commands.runtime.doctor_advice import doctor_advice
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.ui.terminal import log
@@ -21,13 +22,9 @@ if TYPE_CHECKING:
 
 _SALVAGE_HINT = (
     "the store is corrupt. Add --db for the cluster's other stores to read the damaged keys from "
-    "their replicas, or use --skip-damaged to back up the readable data; bkctl doctor with the "
-    "same --db shows what can be saved"
+    "their replicas, or use --skip-damaged to back up the readable data"
 )
-_NO_REPLICA_HINT = (
-    "the stores are corrupt. Use --skip-damaged to back up the readable data; bkctl doctor with "
-    "the same --db shows what can be saved"
-)
+_NO_REPLICA_HINT = "the stores are corrupt. Use --skip-damaged to back up the readable data"
 _EMPTY = (
     "the backup is empty: the store has no transactional data as of --end-ts; if it holds RawKV "
     "data, add --raw"
@@ -70,7 +67,8 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
         log.warning("minority", message, regions=count)
     log_errors(report.errors)
     if not salvages and any(error.kind == CorruptionError.kind for error in report.errors):
-        log.info("notice", _NO_REPLICA_HINT if report.repairs else _SALVAGE_HINT)
+        hint = _NO_REPLICA_HINT if report.repairs else _SALVAGE_HINT
+        log.info("notice", f"{hint}. {doctor_advice()}")
     if is_part and report.status == "ok":
         message = f"{report.name}: store {report.store_id} has finished its share"
         log.detail("part_finished", message, name=report.name, store_id=report.store_id)
