@@ -60,7 +60,7 @@ def test_a_corrupt_store_file_affects_only_its_own_keys(shop: Shop, tmp_path: Pa
     data[len(data) // 2] ^= 1
     file.write_bytes(data)
     at = "--db", store, "--at", shop.second
-    assert "use --skip-damaged with --db" in export(tmp_path / "a", *at, code=3).stderr
+    assert "use --skip-damaged to export" in export(tmp_path / "a", *at, code=3).stderr
     done = export(tmp_path / "b", *at, "--skip-damaged", "--json", code=8).document
     assert file.name in done["damaged_rows"][0]
     found, there = tables_in(tmp_path / "b"), shop.tables(shop.second)
