@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
 from bkctl.maintain.fetch.download import PlannedFile, plan_parts
+from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.names import META_NAME
@@ -23,16 +25,18 @@ from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
+from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.chain_salvage import ChainSalvage
+from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
-from bkctl.repository.read.repaired_chain import Replacement
+from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import META, META_END
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -56,7 +60,7 @@ class RestoreRequest(Struct, frozen=True):
     - `rate_limit`: the maximum bytes per second for all fetches together.
     - `store_id`: selects the store if the repository has backups of several stores.
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
-    - `skips_damaged`: restore what survives in corrupt files; only for a restore into a directory.
+    - `skips_damaged`: restore what survives in corrupt files.
     - `work_dir`: where the repaired copies of such files are kept during the restore.
     """
 
@@ -93,12 +97,18 @@ class RestorePlan(Struct, frozen=True):
     - `warnings`: messages about other backups that were skipped in favor of this chain.
     - `lost`, `damage`: with `--skip-damaged`, the keys that cannot be restored or whose changes a
       damaged log may lack, and messages about the damaged files.
+    - `requested`: the keys to restore.
+    - `losses`: all known damage of the chain, also outside those keys.
+    - `loaded`, `repairs`: the chain as it is read, and what replaces its damaged files.
+    - `schemas`: the same chain, without TiDB's meta keys if backupmeta has better schemas.
     """
 
     chain: tuple[BackupSummary, ...]
     files: tuple[PlannedFile, ...]
     left_out: int
     findings: tuple[Finding, ...]
+    loaded: LoadedChain
+    schemas: LoadedChain
     damaged_newer: tuple[str, ...] = ()
     holes: tuple[Hole, ...] = ()
     uncovered: KeySet = NO_KEYS
@@ -107,6 +117,19 @@ class RestorePlan(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     lost: tuple[Loss, ...] = ()
     damage: tuple[str, ...] = ()
+    requested: KeySet = ALL_KEYS
+    losses: ChainDamage = ChainDamage()
+    repairs: Repairs | None = None
+
+    @property
+    def listed_damage(self) -> ChainDamage:
+        """The damage among the requested keys, and among the schemas by which they were chosen."""
+        return self.losses.within(self.requested | SCHEMA_KEYS)
+
+    @property
+    def is_inexact(self) -> bool:
+        """Whether keys are lost or older beyond what the backup records and `--partial` accepts."""
+        return bool(self.lost or self.listed_damage.older)
 
     @property
     def end_ts(self) -> int:
@@ -122,6 +145,14 @@ class RestorePlan(Struct, frozen=True):
     def partial(self) -> int:
         """The number of files of which only some keys are restored."""
         return sum(planned.window is not None for planned in self.files)
+
+
+@contextmanager
+def planning(request: RestoreRequest, storage: Storage) -> Iterator[RestorePlan]:
+    """Yield the plan of `make_restore_plan`; its repaired files exist until the block ends."""
+    repairs = PrivateFolder("bkctl-salvage-", request.work_dir) if request.skips_damaged else None
+    with repairs or nullcontext() as salvage_dir:
+        yield make_restore_plan(request, storage, salvage_dir)
 
 
 def make_restore_plan(
@@ -167,17 +198,22 @@ def make_restore_plan(
             + (". Restore an earlier backup, or add --allow-gaps to restore without those keys")
         )
     copies: Sequence[Mapping[str, Replacement | None]] = [{}] * len(loaded.backups)
+    schemas = loaded
+    unreadable: list[Loss] = []
     if salvage is not None:
         lost += salvage.examine(requested)
+        unreadable = list(lost)
+        if request.target == Path() and not loaded.backups[-1].meta.is_raw_kv:
+            # A restore into a cluster reads the meta keys even if it does not restore them.
+            salvage.examine(KeySet((KeyRange(META, META_END),)) - requested)
+            schemas = salvage.schema_reader()[0].chain
         report = loaded.backups[-1].report if len(chain) > 1 else None
         lost += losses_within(() if report is None else report.uncertain, requested)
         loaded, copies = salvage.reader().chain, salvage.repairs.replacements
         coverage = loaded.coverage
     files: list[PlannedFile] = []
     left_out = 0
-    # The files of a partial backup contain none of the lost keys, so they need no filtering.
-    usables = [ALL_KEYS] * len(loaded.backups) if chain[0].facts.is_partial else coverage.usable
-    for each, usable, own_copies in zip(loaded.backups, usables, copies, strict=True):
+    for each, usable, own_copies in zip(loaded.backups, keys_to_take(loaded), copies, strict=True):
         wanted, is_plain = usable & requested, _has_plain_keys(each)
         for file in sorted(each.meta.files, key=lambda f: (file_column_family(f), f.start_key)):
             parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
@@ -192,6 +228,8 @@ def make_restore_plan(
         tuple(files),
         left_out,
         tuple(findings),
+        loaded,
+        schemas,
         catalog.passed_over(chain, request.name, request.at, store_id=store_id),
         holes,
         coverage.uncovered & requested,
@@ -199,6 +237,9 @@ def make_restore_plan(
         warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
+        requested=requested,
+        losses=chain_damage(loaded, unreadable),
+        repairs=None if salvage is None else salvage.repairs,
     )
 
 
@@ -224,7 +265,7 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
         tables = () if is_plain else tuple(tables_at_end(schemas, newest, request.tables))
         has_schemas = tables or schemas.databases or any(tables_named_in(newest))
     except CorruptionError as e:
-        advice = "" if request.skips_damaged else f"; with --to, {SKIP_DAMAGED_ADVICE}"
+        advice = "" if request.skips_damaged else f"; {SKIP_DAMAGED_ADVICE}"
         raise DamagedBackupError(f"cannot read the table schemas for --filter: {e}{advice}") from e
     if not has_schemas:
         raise UsageError(

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.overwrite import put_back
-from bkctl.commands.restore.source import restore_window, with_log
+from bkctl.commands.restore.source import restore_window, with_log, with_older_keys
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import into_tidb
@@ -42,12 +42,15 @@ with --rename, new names (docs/undo.md). A table gets its final name only when i
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
 directory appears atomically when the restore is complete, and not at all if the backup is corrupt.
-With --skip-damaged, it is created from the data that survives, and the lost keys are listed.
 
 If a restore into a directory fails or is killed, the downloaded files stay in DIR.bkctl-tmp-...,
 and the next restore to DIR reuses them. Remove that directory if you will not retry. --update
 brings a previously restored directory up to date atomically, and downloads only the missing files.
 It refuses a directory that has been written to.
+
+A partial backup needs --partial, and a corrupt one --skip-damaged. The lost keys and the damaged
+tables are listed. --tidb rebuilds their indexes; --pd removes the index entries of lost rows, and
+prints SQL for the rest. --fill-from takes the lost keys from an older backup (docs/rescue.md).
 
 Files of a local backup are hard-linked where possible. Do not change their owner or mode in the new
 directory, because the backup shares them. Only the owner can read the directory, unless you specify
@@ -67,7 +70,8 @@ Example:
 Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
 or --verify found different data; 8 --tidb skipped tables that it cannot
-restore, or keys are lost (--skip-damaged); 129/130/143 interrupted.
+restore, keys are lost (--skip-damaged) or older (--fill-from), or damaged
+tables need repair; 129/130/143 interrupted.
 """
 
 
@@ -90,6 +94,8 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
             tls=options.tls.make() if pd else None,
         )
         request, empty_indexes = ctx.with_resource(replaying)
+    if (fill_from := options.damage.fill_from) is not None:
+        request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     first, last = restore_window(options.keys, request)
     request = replace(request, start_key=first, end_key=last)
     if pd is not None:

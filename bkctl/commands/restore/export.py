@@ -169,6 +169,7 @@ def _open_chain(
         stop,
         options.pd,
         options.tls.make() if options.pd else None,
+        options.fill_from,
     )
 
 

@@ -22,6 +22,7 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.fill import FillFrom
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
 
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
-_LOG_OPTIONS = frozenset(LogOptions.__struct_fields__)
+_CHAIN_OPTIONS = frozenset({*LogOptions.__struct_fields__, "fill_from"})
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
     | {"master_key", "data_key", "pd"}
@@ -207,6 +208,7 @@ class ExportOptions(OptionGroup, frozen=True):
     dry_run: DryRun = False
     allow_gaps: AllowGaps = False
     skip_damaged: SkipDamaged = False
+    fill_from: FillFrom = None
     access: SourceAccess = SourceAccess()
     raw: RawOfVersion = RawOfVersion()
     jobs: Jobs = None
@@ -273,7 +275,7 @@ def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     `is_from_stores` is true for an export from TiKV stores (--db), and false for an export from a
     backup.
     """
-    unread = _BACKUP_ONLY_OPTIONS | _LOG_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
+    unread = _BACKUP_ONLY_OPTIONS | _CHAIN_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
     if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
         unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
     if ctx.params.get("log_url") is not None:

@@ -12,6 +12,7 @@ from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework import declare as options
+from bkctl.commands.options.fill import check_without_log, filled, locate_older
 from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
@@ -44,8 +45,9 @@ def open_chain_contents(
     stop: Stop,
     pd: str | None,
     tls: Tls | None,
+    fill_from: str | None,
 ) -> Iterator[Contents]:
-    """Open the backup to export, with the backups it depends on, and apply --log to it.
+    """Open the backup to export, with the backups it depends on, and apply --log or --fill-from.
 
     The user selects the backup by name or with --at. If neither is given and --resume is set, it is
     the backup that the interrupted export was reading.
@@ -64,6 +66,7 @@ def open_chain_contents(
             "no source to export: specify --storage (such as local:///backups) or --db (such as "
             "/var/lib/tikv)"
         )
+    check_without_log(fill_from, log_backup.log_url)
     cipher = encryption.cipher()
     spec = backups.spec(cipher)
     with contextlib.ExitStack() as stack:
@@ -94,6 +97,21 @@ def open_chain_contents(
             spec, name, at = replay.storage, replay.name, None
         elif request.resume and name is None and at is None:
             name = destination.unfinished_export_source()
+        if fill_from is not None:
+            from bkctl.repository.replay.backup import select_keys
+            from bkctl.repository.replay.fill import NAME_PREFIX, FillRequest
+
+            if request.resume and name is not None and name.startswith(NAME_PREFIX):
+                name, _ = _resumed_point(destination, None, None)
+            older = locate_older(fill_from, spec)
+            fill = FillRequest(
+                *(spec, name, at, backups.store_id, cipher, *older, select_keys(request.tables)),
+                request.skips_damaged,
+                request.work_dir,
+                partial(_check_stop, stop),
+            )
+            result = stack.enter_context(filled(fill))
+            spec, name, at = result.storage, result.name, None
         yield stack.enter_context(
             chain_contents(
                 spec,

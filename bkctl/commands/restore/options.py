@@ -20,6 +20,7 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.fill import FillFrom, check_without_log
 from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
@@ -48,16 +49,32 @@ Name = Annotated[
         help="Name of the backup to restore, as an alternative to the NAME argument.",
     ),
 ]
-Partial = Annotated[
-    bool,
-    option(
-        "--partial",
-        help=(
-            "Allow restoring a partial backup, which was taken from a corrupt store with "
-            "--skip-damaged and is missing the unreadable keys."
+
+
+class Damage(OptionGroup, frozen=True):
+    """Partial and damaged backups
+
+    The options for restoring a backup that has lost keys.
+    """
+
+    partial: Annotated[
+        bool,
+        option(
+            "--partial",
+            help=(
+                "Allow restoring a partial backup, which was taken from a corrupt store with "
+                "--skip-damaged and is missing the unreadable keys."
+            ),
         ),
-    ),
-]
+    ] = False
+    skip_damaged: Annotated[
+        bool,
+        option(
+            "--skip-damaged",
+            help="Restore what survives in a corrupt backup, and list the lost keys.",
+        ),
+    ] = False
+    fill_from: FillFrom = None
 
 
 class Fetching(OptionGroup, frozen=True):
@@ -110,7 +127,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     tables: Filter = None
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
-    partial: Partial = False
+    damage: Damage = Damage()
     dry_run: DryRun = False
     fetching: Fetching = Fetching()
     encryption: Encryption = Encryption()
@@ -123,6 +140,7 @@ class RestoreOptions(OptionGroup, frozen=True):
         at = self.backups.at if self.log_backup.log_url is None else None
         if sum(choice is not None for choice in (self.backup, self.name, at)) > 1:
             raise UsageError("NAME, --name and --at cannot be used together; specify only one")
+        check_without_log(self.damage.fill_from, self.log_backup.log_url)
         if self.directory.update and self.tables:
             raise UsageError(
                 "--update and --filter cannot be used together, because a table's keys can "
@@ -141,13 +159,17 @@ class RestoreOptions(OptionGroup, frozen=True):
         from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
 
         directory, backups, fetching = self.directory, self.backups, self.fetching
-        skips_damaged = directory.skip_damaged and pd is None and not directory.update
-        if directory.skip_damaged and not skips_damaged and not value_origin(ctx, "skip_damaged"):
-            raise UsageError(
-                "--skip-damaged applies only to a restore into a new directory, so it cannot be "
-                "used with --pd or --update. To load the surviving rows into a cluster, use bkctl "
-                "export --skip-damaged"
-            )
+        damage = self.damage
+        exact = "--update" if directory.update else "--as-new" if self.cluster.as_new else ""
+        for name, is_given in (
+            ("--skip-damaged", damage.skip_damaged and not value_origin(ctx, "skip_damaged")),
+            ("--fill-from", damage.fill_from is not None),
+        ):
+            if exact and is_given:
+                raise UsageError(
+                    f"{name} cannot be used with {exact}, which would replace intact data with an "
+                    "incomplete copy. Restore into a new directory, or into new tables with --tidb"
+                )
         cipher = self.encryption.cipher()
         request = RestoreRequest(
             storage=backups.spec(cipher),
@@ -158,12 +180,12 @@ class RestoreOptions(OptionGroup, frozen=True):
             jobs=bounded_jobs(fetching.jobs, DEFAULT_JOBS),
             cipher=cipher,
             allow_gaps=self.allow_gaps,
-            partial=self.partial,
+            partial=damage.partial,
             tables=table_filter(self.tables),
             update=directory.update,
             rate_limit=parse_rate_limit(fetching.rate_limit),
             store_id=backups.store_id,
-            skips_damaged=skips_damaged,
+            skips_damaged=damage.skip_damaged and not exact,
             work_dir=fetching.work_dir,
         )
         _check_target_options(self.cluster, self.tidb, pd)

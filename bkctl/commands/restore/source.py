@@ -1,14 +1,14 @@
-"""Resolve what `bkctl restore` reads: the key range, and the point in time of `--log`."""
+"""Resolve what `bkctl restore` reads: the key range, the time of `--log`, and the filled keys."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 
@@ -46,6 +46,29 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
 
 
 @contextmanager
+def with_older_keys(
+    request: RestoreRequest, fill_from: str, keys: KeysOfKeyspace
+) -> Iterator[RestoreRequest]:
+    """Fill the lost keys from an older backup, and yield the request that restores the result."""
+    from bkctl.repository.replay.backup import select_keys
+    from bkctl.repository.replay.fill import FillRequest
+
+    wanted = FillRequest(
+        request.storage,
+        request.name,
+        request.at,
+        request.store_id,
+        request.cipher,
+        *locate_older(fill_from, request.storage),
+        select_keys(request.tables, keys.window_among),
+        request.skips_damaged,
+        request.work_dir,
+    )
+    with filled(wanted) as result:
+        yield replace(request, storage=result.storage, name=result.name, at=None)
+
+
+@contextmanager
 def with_log(
     request: RestoreRequest,
     log_backup: LogOptions,
@@ -73,8 +96,7 @@ def with_log(
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.work_dir,
     )
-    # Only a restore into a new directory takes --skip-damaged.
-    can_skip = request.target != Path() and not request.update
+    can_skip = not (request.update or cluster.as_new)
     skips_damaged = request.skips_damaged if can_skip else None
     advice = "Select other tables with --filter"
     if not has_tidb:

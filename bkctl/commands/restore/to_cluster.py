@@ -11,6 +11,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
+from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -169,6 +170,7 @@ def into_cluster(
             interrupts.settle()
         finally:
             line.close()
+    damage_report.warn_of_damage(request.what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     settings = result.settings
     failures = (
@@ -186,6 +188,9 @@ def into_cluster(
         _print(page, request, result, dry_run=dry_run)
         if settings:
             restore_settings.print_report(page, settings, dry_run=dry_run)
+        damage_report.print_statements(page, result.repair)
+    for message in result.repair.problems:
+        log.warning("note", message)
     for message in (
         restore_settings.describe_warnings(settings, dry_run=dry_run) if settings else ()
     ):
@@ -193,8 +198,11 @@ def into_cluster(
     for message in failures:
         log.error("settings", message)
     if result.findings or result.differences:
+        damage_report.advise_skip_damaged(request.what, result.findings)
+        if result.findings and result.cluster_id and not request.what.skips_damaged:
+            log.info("notice", "to restore into the same cluster again, add --into-nonempty")
         return 5
-    return 1 if failures else 0
+    return 1 if failures else 8 if _status(result, dry_run=dry_run) == "partial" else 0
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:
@@ -204,7 +212,9 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
         return "different"
     if result.has_failed_settings:
         return "incomplete"
-    return "planned" if dry_run else "ok"
+    if dry_run:
+        return "planned"
+    return "partial" if result.plan.is_inexact or result.repair.needs_action else "ok"
 
 
 def _document(
@@ -238,6 +248,8 @@ def _document(
             for finding in result.findings
         ],
         "seconds": result.seconds,
+        **damage_report.ranges_document(plan),
+        **damage_report.repair_document(result.repair),
     }
 
 
@@ -276,6 +288,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")
+    damage_report.print_ranges(page, plan)
+    damage_report.print_tables(page, result.repair)
     lines = [str(finding) for finding in result.findings]
     for each in result.differences:
         start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()

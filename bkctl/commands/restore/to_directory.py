@@ -12,9 +12,15 @@ from bkctl.commands.framework.declare import (
     option,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.restore.damage_report import (
+    advise_skip_damaged,
+    print_ranges,
+    ranges_document,
+    warn_of_damage,
+)
 from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.process import interrupts
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
@@ -46,13 +52,6 @@ class IntoDirectory(OptionGroup, frozen=True):
             help="Update a previously restored --to directory, downloading only missing files.",
         ),
     ] = False
-    skip_damaged: Annotated[
-        bool,
-        option(
-            "--skip-damaged",
-            help="Restore what survives in a corrupt backup into --to, and list the lost keys.",
-        ),
-    ] = False
 
 
 def into_directory(
@@ -66,21 +65,11 @@ def into_directory(
         findings, is_partial = _plan(request, as_json), False
     else:
         result = _restore(request, progress, as_json)
-        findings, is_partial = result.findings, bool(result.plan.lost)
+        findings, is_partial = result.findings, result.plan.is_inexact
     if findings:
-        _advise(request, findings)
+        advise_skip_damaged(request, findings)
         return _DAMAGED
     return _PARTIAL if is_partial else 0
-
-
-def _advise(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
-    """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
-    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
-    from bkctl.restore.plan import is_in_metadata
-
-    if not (request.skips_damaged or any(map(is_in_metadata, findings))):
-        first = "restore into a new directory without --update, and " if request.update else ""
-        log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")
 
 
 def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
@@ -112,7 +101,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
     finally:
         line.close()
     _warn(request, result.plan)
-    status = "damaged" if result.findings else "partial" if result.plan.lost else "ok"
+    status = "damaged" if result.findings else "partial" if result.plan.is_inexact else "ok"
     document = _document(result.target, result.plan, result.findings, status)
     document["how"] = {how.value: count for how, count in result.counts}
     document["seconds"] = result.seconds
@@ -128,9 +117,8 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     from bkctl.repository.backupmeta.key_set import KeySet
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
-    for message in plan.damage:
-        log.warning("note", message)
-    if plan.holes or plan.uncovered or plan.limited_to or plan.lost:
+    warn_of_damage(request, plan)
+    if plan.holes or plan.uncovered or plan.limited_to:
         load_table_names(request.storage, plan.chain[-1].name, request.cipher)
     for hole in plan.holes:
         log.warning("gaps", f"some keys are not restored: {hole}")
@@ -160,18 +148,8 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
 def _document(
     target: Path, plan: RestorePlan, findings: tuple[Finding, ...], status: str
 ) -> dict[str, object]:
-    tables = tables_by_key()
-    lost = [
-        {
-            "start_key": each.keys.start_key.hex().upper(),
-            "end_key": each.keys.end_key.hex().upper(),
-            "tables": tables.of(each.keys),
-            "reason": each.reason,
-        }
-        for each in plan.lost
-    ]
     return {
-        **({"lost": lost} if lost else {}),
+        **ranges_document(plan),
         "to": str(target),
         "status": status,
         "backups": [backup.name for backup in plan.chain],
@@ -224,11 +202,7 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
     if plan.left_out:
         parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")
-    tables = tables_by_key()
-    for each in plan.lost[:_MAX_SHOWN]:
-        page.line(f"  lost    {tables.describe(each)}")
-    if len(plan.lost) > _MAX_SHOWN:
-        page.line(f"  lost    {len(plan.lost) - _MAX_SHOWN:,} more key ranges (see --json)")
+    print_ranges(page, plan)
 
 
 def _print_findings(page: Page, findings: tuple[Finding, ...]) -> None:

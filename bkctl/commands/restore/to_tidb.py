@@ -9,6 +9,7 @@ import typer
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
+from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
@@ -94,6 +95,7 @@ def into_tidb(
     else:
         result = restore_tables(tables, lambda message: log.warning("cluster", message))
         interrupts.settle()
+    damage_report.warn_of_damage(what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     record_restore_result(document, result.plan, result.findings)
@@ -103,13 +105,17 @@ def into_tidb(
         print_json(document)
     else:
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
+    for message in result.problems:
+        log.warning("note", message)
     if result.findings or result.is_different:
+        damage_report.advise_skip_damaged(what, result.findings)
         return _DIFFERENT
-    return _PARTIAL if result.left_out else 0
+    return _PARTIAL if result.left_out or document["status"] == "partial" else 0
 
 
 def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
-    status = "planned" if dry_run else "partial" if result.left_out else "ok"
+    is_partial = result.left_out or result.problems or result.plan.is_inexact
+    status = "planned" if dry_run else "partial" if is_partial else "ok"
     status = "different" if result.is_different else "damaged" if result.findings else status
     return {
         "pd": request.pd,
@@ -137,6 +143,8 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         ],
         "seconds": result.seconds,
         "check_seconds": result.check_seconds,
+        "problems": list(result.problems),
+        **damage_report.ranges_document(result.plan),
     }
 
 
@@ -158,6 +166,7 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
     if end_ts := result.plan.end_ts:
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
+    damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [
         each

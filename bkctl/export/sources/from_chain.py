@@ -18,6 +18,7 @@ from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
@@ -84,6 +85,8 @@ class ChainContents(Contents):
             for what, ranges in (("keys", source.lost), ("uncertain keys", source.uncertain))
             for each in ranges
         )
+        older = chain_damage(reader.chain).within(self.tables.keys | SCHEMA_KEYS).older
+        self.lost += tuple(names.describe(each, "older keys") for each in older)
         self.settings = {
             "backups": list(self.backups),
             "end_ts": reader.end_ts,

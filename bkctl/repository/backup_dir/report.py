@@ -36,6 +36,7 @@ optional:
                        is finalized only if that was requested
     uncertain          key ranges that were read from a damaged source, so that rows may be missing,
                        outdated or already deleted; the backup is then `partial` too
+    older              key ranges from an older backup; only `--fill-from` has them, temporarily
     repairs            warnings about damage that was worked around
     replicas           the state of the replica of each Region that was read
     minority           Regions read without a Raft quorum, which may be missing writes
@@ -209,6 +210,7 @@ class Report(Struct, frozen=True):
     held_back_bytes: Count = 0
     uncertain: tuple[UncoveredKeys, ...] = ()
     repairs: tuple[str, ...] = ()
+    older: tuple[UncoveredKeys, ...] = ()
     stopped: bool = False
 
     @property
@@ -314,6 +316,8 @@ class Report(Struct, frozen=True):
             document["lost"] = list(map(written, self.lost))
         if self.uncertain:
             document["uncertain"] = list(map(written, self.uncertain))
+        if self.older:
+            document["older"] = list(map(written, self.older))
         if self.repairs:
             document["repairs"] = list(self.repairs)
         if self.replicas:

@@ -357,13 +357,13 @@ def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
 def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
     """Return whether the incremental backup `backup` could have been taken on top of `base`.
 
-    `base` must be finished, not partial, older, and of the same cluster, store and keys. The caller
-    has already checked that it ends at the timestamp where `backup` starts.
+    `base` must be finished, older, and of the same cluster, store and keys. Only `--fill-from` has
+    a partial base. The caller has already checked that it ends where `backup` starts.
     """
     one, other = base.facts, backup.facts
     return (
         base.state is not BackupState.UNFINISHED
-        and not one.is_partial
+        and (not one.is_partial or _is_fill_of(other, one))
         and one.mode == other.mode
         and _is_older(one, other)
         and _agree(one.cluster_id, other.cluster_id)
@@ -372,6 +372,11 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
         and (not (one.br_tables and other.br_tables) or other.br_tables.can_follow(one.br_tables))
         and (one.mode != "raw" or (one.cf or "default") == (other.cf or "default"))
     )
+
+
+def _is_fill_of(facts: BackupFacts, base: BackupFacts) -> bool:
+    """Return whether `facts` describes the temporary backup that fills the lost keys of `base`."""
+    return facts.start_ts == facts.end_ts and facts.base_sha256 == base.sha256 != b""
 
 
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:

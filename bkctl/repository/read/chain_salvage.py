@@ -1,6 +1,6 @@
 """Save what survives in a damaged backup chain, and determine exactly which keys are lost.
 
-This is `--skip-damaged` for `export`, `restore --to` and `scan`. The files that have the wanted
+This is `--skip-damaged` for `export`, `restore` and `scan`. The files that have the wanted
 keys are checked, and damaged ones are replaced by local copies of their surviving records.
 
     full   |----xxxx------------xxxx----|    x: cannot be read
@@ -21,9 +21,10 @@ from pathlib import Path
 from bkctl.errors import CancelledError
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
+from bkctl.repository.read.chain_damage import keys_to_take
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.file_repair import FileRepair
 from bkctl.repository.read.lost_keys import Loss
@@ -52,7 +53,7 @@ class ChainSalvage:
         for each in backups:
             directory = each.backup_dir
             check_key(directory.where, directory.open_file, each.meta.files, reader.cipher)
-        self._usable = (ALL_KEYS,) * len(backups) if reader.is_partial else reader.coverage.usable
+        self._usable = keys_to_take(self._chain)
         self._unchecked = [list(self._file_groups(each, folder)) for each in backups]
         self._repaired: list[list[FileRepair]] = [[] for _ in backups]
         self._schema_notes: list[str] = []

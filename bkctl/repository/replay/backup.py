@@ -10,13 +10,9 @@ backup as if they were current.
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from enum import Enum
-from functools import reduce
-from operator import xor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,7 +24,6 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
-from bkctl.repository.backupmeta.br_compat import REPLAYED, REPLAYED_TABLES
 from bkctl.repository.backupmeta.key_set import (
     ALL_KEYS,
     CoveredKeys,
@@ -36,8 +31,8 @@ from bkctl.repository.backupmeta.key_set import (
     KeySet,
     UncoveredKeys,
 )
-from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.repository.backupmeta.names import LATEST, LOCK_NAME, META_NAME, REPORT_NAME
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
 from bkctl.repository.log.backup import LogBackup
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
@@ -47,6 +42,7 @@ from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.repository.replay.gaps import Base, Gap, GapFinder
 from bkctl.repository.replay.schemas import schema_messages, schemas_after
 from bkctl.repository.replay.sst_files import BackupFiles
+from bkctl.repository.replay.temporary_backup import finalize_temporary
 from bkctl.repository.replay.versions import LogWindow
 from bkctl.repository.replay.witnesses import Witness
 from bkctl.storage.base import Storage
@@ -323,45 +319,20 @@ class _Replayer:
         selected: KeySet,
     ) -> None:
         """Write the metadata that links the backup to its base."""
-        base, end_ts = self._base.chain.backups[-1], self._log.end_ts
-        meta = replace(
-            base.meta,
-            files=tuple(files),
-            start_version=base.meta.end_version,
-            end_version=end_ts,
-            backup_size=sum(file.size for file in files),
-            br_version=REPLAYED_TABLES if self._is_of_br else REPLAYED,
-            tables=self._table_notes(folder, base.meta, selected),
-        )
-        data = encode_meta(meta)
-        covered = sorted(covered, key=lambda each: each.keys.start_key)
-        salvage = self._log.log.salvage
+        base, end_ts, salvage = self._base, self._log.end_ts, self._log.log.salvage
         report = Report(
             folder.name,
             "ok",
             "txn",
-            meta.start_version,
+            base.end_ts,
             end_ts,
-            cluster_id=meta.cluster_id,
-            files=len(files),
-            total_kvs=sum(file.total_kvs for file in files),
-            total_bytes=sum(file.total_bytes for file in files),
-            crc64xor=reduce(xor, (file.crc64xor for file in files), 0),
-            size=meta.backup_size,
-            base=base.name,
-            base_end_ts=base.meta.end_version,
-            base_sha256=base.stored.sha256,
-            backupmeta_sha256=hashlib.sha256(data).digest(),
             covered=tuple(covered),
             uncovered=tuple(uncovered),
             complete_through=end_ts,
             uncertain=() if salvage is None else tuple(salvage.uncertain(selected)),
         )
-        window = self._base.chain.summary(base).facts.window or KeyRange(b"", b"")
-        settings = {"start_key": window.start_key.hex(), "end_key": window.end_key.hex()}
-        (folder / LOCK_NAME).write_text(json.dumps({"settings": settings}))
-        (folder / REPORT_NAME).write_bytes(report.to_json())
-        (folder / META_NAME).write_bytes(data)
+        tables = self._table_notes(folder, base.newest[1], selected)
+        finalize_temporary(folder, base, files, report, tables)
 
     def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
         """Return the schemas for backupmeta, which are needed only if there are no meta keys."""

@@ -10,6 +10,7 @@
              concurrent reader never finds a write record without its value
 6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
 7. read back with `read_back`: compare the cluster's data with the backup
+8. repair    if keys are lost: delete the index entries of lost rows, and list what is left to SQL
 
 Even after a failure, the stores return to normal mode and PD's schedulers are resumed.
 """
@@ -20,6 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack
+from functools import cached_property
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TypeVar
@@ -34,9 +36,11 @@ from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.read.chain_reader import open_chain
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
 from bkctl.restore.cluster.import_mode import undisturbed
+from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.cluster.preflight import (
@@ -50,7 +54,7 @@ from bkctl.restore.cluster.preflight import (
 )
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack, split_at_file_boundaries
-from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
+from bkctl.restore.plan import RestorePlan, RestoreRequest, planning
 from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.security import Tls
 from bkctl.storage.base import Storage
@@ -125,6 +129,7 @@ class ClusterResult(Struct, frozen=True):
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's
       meta keys are restored.
+    - `repair`: the tables that lost, uncertain or older keys affect.
     """
 
     plan: RestorePlan
@@ -137,6 +142,7 @@ class ClusterResult(Struct, frozen=True):
     pairs_read: int | None = None
     seconds: float = 0.0
     settings: SettingsReport | None = None
+    repair: RepairReport = RepairReport()
 
     @property
     def has_failed_settings(self) -> bool:
@@ -151,8 +157,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
     real restore.
     """
     started_at = time.monotonic()
-    with open_storage(request.what.storage) as storage:
-        plan = make_restore_plan(request.what, storage)
+    with open_storage(request.what.storage) as storage, planning(request.what, storage) as plan:
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         with PdClient(request.pd, request.tls) as pd:
@@ -181,7 +186,7 @@ def restore_into_cluster(
             SstValidator(request.what.jobs if request.what.verify else 0)
         )
         storage = stack.enter_context(open_storage(request.what.storage))
-        plan = make_restore_plan(request.what, storage)
+        plan = stack.enter_context(planning(request.what, storage))
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
@@ -211,6 +216,7 @@ def restore_into_cluster(
             result = run.read_back(result)
             if result.differences:
                 return result
+        result = replace(result, repair=run.repair_indexes())
         with interrupts.settling():
             # The journal is kept after a failure, so that `resume` can try the settings again.
             if not result.has_failed_settings:
@@ -242,15 +248,25 @@ class _ClusterRestore:
             for key in choose_split_keys(plan, request.region_size)
             if self._stores.region_key(key) not in self._regions
         ]
+        self._repair: IndexRepair | None = None
+        if plan.losses and not self._layout.is_raw:
+            self._repair = IndexRepair(plan, self._chain, self._is_in_cluster)
         self._settings: SettingsRestore | None = None
         if self._table_ids.has_counter:
-            chain = open_chain(storage, plan.chain[-1].name, cipher=request.what.cipher)
             self._settings = SettingsRestore(
-                read_settings(chain, self._windows, oldest_release(pd.stores())),
+                read_settings(self._chain, self._windows, oldest_release(pd.stores())),
                 pd,
                 PdConfig(request.pd, request.tls),
                 disables_ttl=request.disable_ttl,
             )
+
+    @cached_property
+    def _chain(self) -> ChainReader:
+        return ChainReader(self._plan.loaded, self._request.what.cipher)
+
+    def _is_in_cluster(self, keys: KeyRange) -> bool:
+        pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
+        return next(pairs, None) is not None
 
     def check(self, journal: RestoreCheckpoint) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster."""
@@ -305,6 +321,15 @@ class _ClusterRestore:
         if self._settings is not None:
             self._settings.disable_ttl(self._layout)
 
+    def repair_indexes(self) -> RepairReport:
+        """Delete the index entries that point to lost rows, and report on the damaged tables."""
+        if self._repair is None:
+            return RepairReport()
+        with PrivateFolder(_TEMPORARY, self._request.work_dir) as folder:
+            loader = loader_for(self._request, self._stores, self._layout, folder)
+            self._repair.remove_dangling_entries(loader, folder)
+        return self._repair.report
+
     def result(
         self, journal: RestoreCheckpoint, started_at: float, findings: tuple[Finding, ...] = ()
     ) -> ClusterResult:
@@ -317,6 +342,7 @@ class _ClusterRestore:
             len(self._borders),
             sum(map(journal.has, self._plan.files)),
             seconds=round(time.monotonic() - started_at, 3),
+            repair=self._repair.report if self._repair and not findings else RepairReport(),
         )
 
     def undisturbed(self) -> AbstractContextManager[None]:
@@ -385,9 +411,9 @@ class _ClusterRestore:
         """
         what, now = self._request.what, self._pd.tso()
         reader = Reader(self._layout, self._pd, self._plan.end_ts or now)
-        chain = open_chain(self._storage, self._plan.chain[-1].name, cipher=what.cipher)
         full = frozenset(each.name for each in self._plan.chain if not each.facts.start_ts)
-        compare = ReadBack(self._layout, reader, chain, physical_ms(now) // 1000, full).compare
+        seconds = physical_ms(now) // 1000
+        compare = ReadBack(self._layout, reader, self._chain, seconds, full).compare
         differences: list[RangeDifference] = []
         pairs = 0
         with self._pd.threads(what.jobs, "read") as threads:

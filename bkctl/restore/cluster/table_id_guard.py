@@ -21,6 +21,7 @@ from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot
+from bkctl.repository.read.chain_damage import keys_of
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
@@ -53,6 +54,7 @@ class TableIds(Struct, frozen=True):
     - `has_counter`: it includes NextGlobalID.
     - `counted_at`: the commit timestamps of NextGlobalID in the backups, oldest first.
     - `is_foreign`: its table IDs may come from a TiDB whose NextGlobalID was not backed up.
+    - `is_counter_lost`: the backup is damaged, and has lost NextGlobalID.
     """
 
     has_any: bool
@@ -61,6 +63,7 @@ class TableIds(Struct, frozen=True):
     counted_at: tuple[int, ...]
     is_foreign: bool
     end_ts: int
+    is_counter_lost: bool = False
 
     @classmethod
     def of(cls, plan: RestorePlan, storage: Storage, cipher: Cipher | None) -> TableIds:
@@ -70,10 +73,9 @@ class TableIds(Struct, frozen=True):
         """
         if plan.chain[-1].facts.mode == "raw":
             return cls(False, False, False, (), False, plan.end_ts)
-        backups = []
-        for backup in plan.chain:
-            backup_dir = open_backup(storage, backup.name)
-            backups.append(BackupSnapshot(backup_dir, backup_dir.read_meta().files, cipher))
+        backups = [
+            BackupSnapshot(each.backup_dir, each.meta.files, cipher) for each in plan.loaded.backups
+        ]
         wanted = KeySet.of(planned.keys for planned in plan.files)
         counted_at = tuple(
             version.commit_ts
@@ -87,6 +89,7 @@ class TableIds(Struct, frozen=True):
             counted_at,
             not counted_at and not _is_without_tidb(plan.chain[0], storage),
             plan.end_ts,
+            _COUNTER in keys_of(plan.losses.lost),
         )
 
     def check(self, pd: PdClient, layout: Layout) -> None:
@@ -120,6 +123,12 @@ class TableIds(Struct, frozen=True):
                 "TiDB's schemas are in the cluster already, so the backup's rows would appear in "
                 "existing or future tables with the same IDs. Restore into a cluster in which "
                 f"TiDB has never started; or, {_BY_TIDB}"
+            )
+        if self.is_counter_lost and self.has_ids:
+            return (
+                "cannot restore: TiDB's counter of table IDs is among the lost keys, so new tables "
+                "would get the IDs of restored ones. Take the lost keys from an older backup with "
+                f"--fill-from; or, {_BY_TIDB}"
             )
         is_of_tidb = self.counted_at or self.is_foreign
         if self.has_counter or not self.has_ids or not is_of_tidb:

@@ -116,7 +116,10 @@ class ReadBack(Struct, frozen=True):
         """
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}
-        is_exact = all(each.window is None and each.keys == segment.keys for each in segment.files)
+        is_exact = all(
+            each.window is None and each.repaired is None and each.keys == segment.keys
+            for each in segment.files
+        )
         may_expire = self.layout.is_raw and self.layout.api_version
         if len(backups) != 1 or not backups <= self.full_backups or not is_exact or may_expire:
             return None

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from msgspec import Struct
@@ -24,7 +23,6 @@ from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, ReadyFile
 from bkctl.maintain.fetch.local_files import FETCHED, LocalFileCache
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
-from bkctl.process.folders import PrivateFolder
 from bkctl.restore.directory.manifest import write_record
 from bkctl.restore.directory.target_dir import (
     TargetDirectory,
@@ -33,7 +31,7 @@ from bkctl.restore.directory.target_dir import (
     planned_contents,
     publish,
 )
-from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
+from bkctl.restore.plan import RestorePlan, RestoreRequest, planning
 from bkctl.restore.sst_check_and_build import ValidatingStoreBuilder
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
@@ -64,8 +62,8 @@ def plan_restore(request: RestoreRequest) -> RestorePlan:
     cannot be read.
     """
     target = check_target(request, _local_root(request.storage))
-    with open_storage(request.storage) as storage, _salvage_dir(request) as salvage_dir:
-        return _plan(request, storage, target, salvage_dir)
+    with open_storage(request.storage) as storage, planning(request, storage) as plan:
+        return _compared_with_target(plan, request, target)
 
 
 def restore(
@@ -87,9 +85,9 @@ def restore(
     with (
         ValidatingStoreBuilder(request.jobs if request.verify else 0) as workshop,
         open_storage(request.storage) as storage,
-        _salvage_dir(request) as salvage_dir,
+        planning(request, storage) as planned,
     ):
-        plan = _plan(request, storage, target, salvage_dir)
+        plan = _compared_with_target(planned, request, target)
         findings, counts = plan.findings, dict.fromkeys(FetchMethod, 0)
         if not findings and not plan.is_held:
             with building(target, notify) as folder:
@@ -100,7 +98,7 @@ def restore(
                 hashes = _hashes_by_inode(ready)
                 findings = findings or workshop.build(ready, folder.path / "db")
                 if not findings:
-                    if request.tables is None and not plan.lost:
+                    if request.tables is None and not plan.is_inexact:
                         write_record(folder.path / "db", planned_contents(plan, request), hashes)
                     publish(folder.path / "db", target)
                     folder.close()
@@ -108,17 +106,9 @@ def restore(
     return RestoreResult(plan, target.path, findings, tuple(counts.items()), seconds)
 
 
-def _salvage_dir(request: RestoreRequest) -> AbstractContextManager[Path | None]:
-    """Return a temporary directory for repaired files, if `--skip-damaged` is set."""
-    if not request.skips_damaged:
-        return nullcontext()
-    return PrivateFolder("bkctl-salvage-", request.work_dir)
-
-
-def _plan(
-    request: RestoreRequest, storage: Storage, target: TargetDirectory, salvage_dir: Path | None
+def _compared_with_target(
+    plan: RestorePlan, request: RestoreRequest, target: TargetDirectory
 ) -> RestorePlan:
-    plan = make_restore_plan(request, storage, salvage_dir)
     is_held = not plan.findings and target.is_up_to_date(planned_contents(plan, request))
     return replace(plan, is_held=is_held)
 

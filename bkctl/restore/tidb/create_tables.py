@@ -17,21 +17,23 @@ from bkctl.errors import UsageError
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import (
     add_foreign_key,
     create_database,
     create_statement,
     default_statements,
-    index_definition,
     quoted,
 )
 from bkctl.tidb.schema.sequences import restart_statements
-from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
+from bkctl.tidb.schema.table_info import ForeignKey, Index, Name, Table
 from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 _MAX_NAME = 64
 _IDS = 1 << 24
 _SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
+_DUPLICATE_ENTRY = 1062
+_WEAK_PRIMARY = "former_primary_key"
 _INVALID_QUERY = (1054, 1064, 1176)  # unknown column, syntax error, unknown index
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
@@ -203,14 +205,53 @@ class NewTables:
         self.notes[each.new_name] += notes
         return table
 
-    def rebuild_index(self, each: ChosenTable, index: Index) -> None:
-        """Drop and re-add an index, so that TiDB builds it from the restored rows.
+    def rebuild_indexes(self, each: ChosenTable, indexes: Sequence[Index]) -> bool:
+        """Have TiDB build indexes from the restored rows; return whether all are as they were.
 
-        Raise StatementRejectedError if TiDB rejects either statement.
+        A unique index that the rows violate becomes an ordinary one, with a note, so that no row is
+        dropped. Raise StatementRejectedError if TiDB rejects a statement for another reason.
         """
-        name = quoted(*self.temporary_name(each))
-        self._sql.rows(f"ALTER TABLE {name} DROP INDEX {quoted(index.name.text)}")
-        self._sql.rows(f"ALTER TABLE {name} ADD {index_definition(each.table, index)}")
+        name, table = quoted(*self.temporary_name(each)), replace(each.table, cache_table_status=0)
+        rebuild, is_exact = repair.plan_rebuild(table, name, indexes), True
+        after = list(rebuild.after)
+        self._run(rebuild.before)
+        for index in rebuild.indexes:
+            try:
+                self._run(repair.replace_index(table, name, index))
+            except StatementRejectedError as e:
+                if e.code != _DUPLICATE_ENTRY:
+                    raise
+                self._weaken(each, index)
+                # Another index may now take the place of the primary key, and must stay visible.
+                is_exact, after = False, []
+        self._run(after)
+        return is_exact
+
+    def _weaken(self, each: ChosenTable, index: Index) -> None:
+        """Replace a unique index by an ordinary one, and note how to get it back."""
+        table, name, final = each.table, quoted(*self.temporary_name(each)), quoted(*each.new_name)
+        if not repair.is_expression(table, index):  # That one has been dropped already.
+            self._sql.rows(f"ALTER TABLE {name} DROP INDEX {quoted(index.name.text)}")
+        own = Name(_WEAK_PRIMARY) if index.is_primary else index.name
+        weak = replace(index, name=own, is_unique=False, is_primary=False, is_global=False)
+        self._sql.rows(repair.add_index(table, name, weak))
+        statements = repair.replace_index(table, final, index)
+        if index.is_primary:
+            drop = f"ALTER TABLE {final} DROP INDEX {quoted(own.text)}"
+            statements = [repair.add_index(table, final, index), drop]
+        self.notes[each.new_name].append(
+            f"index {index.name.text!a} is not unique, because rows conflict; list them with: "
+            f"{repair.duplicates_query(table, final, index)}; remove the outdated ones, and run: "
+            f"{'; '.join(statements)}"
+        )
+
+    def raise_lost_counters(self, each: ChosenTable) -> None:
+        """Raise a table's ID counters above the IDs in its rows, whatever the backup recorded."""
+        self._run(repair.raise_counter_statements(each.table, quoted(*self.temporary_name(each))))
+
+    def _run(self, statements: Iterable[str]) -> None:
+        for statement in statements:
+            self._sql.rows(statement)
 
     def problem_with(self, each: ChosenTable, rows: int) -> str:
         """Check a restored table with COUNT(*) and ADMIN CHECK TABLE, expecting `rows` rows.

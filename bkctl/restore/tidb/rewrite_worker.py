@@ -13,6 +13,7 @@ from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
@@ -37,6 +38,7 @@ class Slice(Struct, frozen=True):
     - `start`, `end`: the key range `[start, end)`, as it is in the backup.
     - `ts`: the commit timestamp of the rewritten records.
     - `folder`: the directory for the resulting SST files, which no other job uses.
+    - `repairs`: what replaces the backup's damaged files.
     """
 
     storage: StorageSpec
@@ -49,6 +51,7 @@ class Slice(Struct, frozen=True):
     end: bytes
     ts: int
     folder: Path
+    repairs: Repairs | None = None
 
 
 class PieceMade(Struct, frozen=True):
@@ -85,16 +88,19 @@ class _OpenedChain:
 
     def __init__(self) -> None:
         self._storage = OpenedStorage()
-        self._of: tuple[StorageSpec, str] | None = None
+        self._of: tuple[StorageSpec, str, Repairs | None] | None = None
         self._reader: ChainReader | None = None
         self._parts: dict[int, list[MovedPart]] = {}
 
     def reader(self, job: Slice) -> ChainReader:
         """Return a reader for the backup chain that `job` names, opening it if it is not cached."""
-        if self._reader is None or self._of != (job.storage, job.backup):
+        if self._reader is None or self._of != (job.storage, job.backup, job.repairs):
             storage = self._storage.get(job.storage)
             self._reader = open_chain(storage, job.backup, cipher=job.cipher)
-            self._of, self._parts = (job.storage, job.backup), {}
+            if job.repairs is not None:
+                chain = RepairedChain(self._reader.chain, job.repairs)
+                self._reader = self._reader.with_chain(chain)
+            self._of, self._parts = (job.storage, job.backup, job.repairs), {}
         return self._reader
 
     def part(self, job: Slice) -> MovedPart:

@@ -6,6 +6,8 @@
 4. load      rewrite rows and indexes with the new IDs, and ingest them at a new commit timestamp
 5. finish    have TiDB check the indexes and count the rows, then rename the tables
 
+Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
+
 A table that cannot be restored is reported and skipped, and does not stop the others. Workers
 rewrite key ranges of about one Region each, and their output is ingested concurrently.
 """
@@ -25,18 +27,24 @@ from bkctl.maintain.check.file import WRITE, Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_damage import keys_of
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.damaged_tables import (
+    DamageFinder,
+    TableDamage,
+    describe_lost_definitions,
+    describe_table_damage,
+)
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, choose_split_keys
 from bkctl.restore.cluster.run import ClusterRequest, loader_for
-from bkctl.restore.plan import RestorePlan, make_restore_plan
+from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
-from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V2
 from bkctl.tidb.rewrite.compare_created import differences, losses
@@ -45,7 +53,7 @@ from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.tidb.row.collations import new_collations
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
-from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.tidb.schema.table_info import Index, Table, read_model
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tikv.pd import PdClient
@@ -101,7 +109,8 @@ class TablesResult(Struct, frozen=True):
     """The outcome of `restore --tidb`, with one entry per table in `tables`.
 
     `findings` lists corruption in the backup. If there is any, no table was created.
-    `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE.
+    `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE. `problems` are
+    about tables that a damaged backup may have lost entirely, or that are not as they were defined.
     """
 
     plan: RestorePlan
@@ -110,6 +119,7 @@ class TablesResult(Struct, frozen=True):
     findings: tuple[Finding, ...] = ()
     seconds: float = 0.0
     check_seconds: float = 0.0
+    problems: tuple[str, ...] = ()
 
     @property
     def is_different(self) -> bool:
@@ -127,10 +137,10 @@ def plan_tables(request: TablesRequest) -> TablesResult:
     started_at = time.monotonic()
     with ExitStack() as stack:
         storage = stack.enter_context(open_storage(request.into.what.storage))
-        plan = make_restore_plan(request.into.what, storage)
+        plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
-        run = _TableRestore(request, plan, storage, stack, lambda message: None)
+        run = _TableRestore(request, plan, stack, lambda message: None)
         run.check()
         run.estimate()
         return run.result(started_at)
@@ -147,10 +157,10 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
     with ExitStack() as stack:
         movers = stack.enter_context(RewritePool(request.into.what.jobs))
         storage = stack.enter_context(open_storage(request.into.what.storage))
-        plan = make_restore_plan(request.into.what, storage)
+        plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
-        run = _TableRestore(request, plan, storage, stack, warn)
+        run = _TableRestore(request, plan, stack, warn)
         run.check()
         run.restore(movers)
         return run.result(started_at)
@@ -178,15 +188,14 @@ class _TableRestore:
         self,
         request: TablesRequest,
         plan: RestorePlan,
-        storage: Storage,
         stack: ExitStack,
         warn: Warn,
     ) -> None:
         into = request.into
         self._request, self._plan, self._warn = request, plan, warn
-        self._reader = open_chain(storage, plan.chain[-1].name, cipher=into.what.cipher)
+        self._reader = ChainReader(plan.loaded, into.what.cipher)
         _check_has_tables(self._reader)
-        self._schemas = SchemaReader(self._reader.pairs)
+        self._schemas = SchemaReader(ChainReader(plan.schemas, into.what.cipher).pairs)
         wanted = into.what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         newest, self._meta = self._reader.newest
         self._chosen = choose_tables(
@@ -200,6 +209,39 @@ class _TableRestore:
         self._names = {each.table.id: each.new_name for each in self._chosen}
         self._created: dict[TableName, Table] = {}
         self._problems: dict[TableName, str] = {}
+        self._damage: dict[TableName, TableDamage] = {}
+        self._inexact: list[str] = []
+        if plan.losses:
+            self._examine_damage(wanted)
+
+    def _examine_damage(self, wanted: TableFilter) -> None:
+        """Find the selected tables that lost, uncertain or older keys affect, and note that."""
+        losses = self._plan.losses
+        if databases := self._schemas.databases:
+            selected = [each for each in databases if wanted.may_take_from(each.name)]
+            self._inexact += describe_lost_definitions(losses, selected)
+        finder = DamageFinder(losses, self._reader)
+        for each in self._tables.remaining:
+            database_id = each.database_info["id"]
+            assert isinstance(database_id, int)
+            if finder.affects(database_id, _physical_ids(each.table)):
+                damage = self._damage[each.new_name] = finder.examine(database_id, each.table)
+                notes = self._tables.notes[each.new_name]
+                notes += describe_table_damage(each.table, damage)
+                if names := [repr(index.name.text) for index in self._unreliable(each)]:
+                    notes.append(f"TiDB builds these indexes from the rows: {', '.join(names)}")
+                if each.table.sequence is not None and damage.has_doubted_counters:
+                    self._inexact.append(f"table {each.display_name}: its counter is damaged")
+
+    def _unreliable(self, each: ChosenTable) -> list[Index]:
+        """Return the indexes whose entries in the backup may disagree with the table's rows."""
+        damage = self._damage.get(each.new_name)
+        return [
+            index
+            for index in each.table.indexes
+            if (each.table.id, index.id) in self._request.empty_indexes
+            or (damage is not None and not damage.is_consistent(index))
+        ]
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
@@ -222,12 +264,16 @@ class _TableRestore:
         """Raise UsageError if the backup does not cover all keys of a selected table.
 
         A backup may be missing Regions that another store leads. Backups taken by br always cover
-        the tables that they list.
+        the tables that they list. Lost keys are accepted, and so is any gap of a partial backup
+        that leaves some of a table.
         """
+        lost = keys_of(self._plan.losses.lost)
         for each in self._tables.remaining if self._schemas.databases else ():
+            if self._reader.is_partial and each.new_name in self._damage:
+                continue
             for table_id in _physical_ids(each.table) if each.has_rows else ():
                 keys = table_prefix(table_id), table_prefix(table_id + 1)
-                if self._reader.not_covered(*keys):
+                if self._reader.not_covered(*keys) - lost:
                     raise UsageError(
                         f"{'.'.join(each.old_name)} is not completely covered by the backup "
                         "(bkctl show lists the gaps), so it cannot be restored. Select other "
@@ -303,7 +349,12 @@ class _TableRestore:
                         f"{what} was not restored" for what in losses(each.table, created)
                     ]
                     parts = enumerate(moved_parts(each.table, created))
-                    found += [_Moving(each, created, number, part) for number, part in parts]
+                    skipped = {index.id for index in self._unreliable(each)}
+                    found += [
+                        _Moving(each, created, number, part)
+                        for number, part in parts
+                        if part.old.index_id not in skipped
+                    ]
             self._check_any_remains()
         except UsageError:
             self._tables.drop()
@@ -354,14 +405,16 @@ class _TableRestore:
         for each in self._tables.with_rows:
             created, name = self._created[each.new_name], quoted(*self._tables.temporary_name(each))
             try:
-                unmoved = indexes_to_rebuild(each.table, created)
-                for index in each.table.indexes:
-                    if index in unmoved or (each.table.id, index.id) in self._request.empty_indexes:
-                        self._tables.rebuild_index(each, index)
+                unmoved = [*indexes_to_rebuild(each.table, created), *self._unreliable(each)]
+                indexes = [index for index in each.table.indexes if index in unmoved]
+                if not self._tables.rebuild_indexes(each, indexes):
+                    self._inexact.append(f"table {each.display_name}: rows violate a unique index")
                 problem = self._tables.problem_with(each, self._sizes[each.new_name].rows)
                 if not problem and not each.table.temp_table_type:
                     wanted[each.new_name] = with_ids_in_use(self._sql, name, each.table)
                     raise_counters(self._sql, name, wanted[each.new_name], created)
+                    if (damage := self._damage.get(each.new_name)) and damage.has_doubted_counters:
+                        self._tables.raise_lost_counters(each)
             except StatementRejectedError as e:
                 problem = f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
             if problem:
@@ -413,6 +466,7 @@ class _TableRestore:
                     end,
                     self._pd.tso(),
                     folder / f"{next(numbers):06d}",
+                    self._plan.repairs,
                 )
 
     def _count(self, job: Slice, made: SliceMade) -> None:
@@ -443,7 +497,9 @@ class _TableRestore:
             )
         seconds = round(time.monotonic() - started_at, 3)
         checks = round(self._tables.check_seconds, 3)
-        return TablesResult(self._plan, self._pd.cluster_id, tuple(tables), (), seconds, checks)
+        return TablesResult(
+            self._plan, self._pd.cluster_id, tuple(tables), (), seconds, checks, (*self._inexact,)
+        )
 
 
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:

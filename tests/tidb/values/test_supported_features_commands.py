@@ -272,9 +272,10 @@ def test_a_global_index_with_partition_ids_in_its_keys_is_rebuilt(
         assert "2 rows" in into.restore("parted").stdout
         prefix = index_key(into.tidb.tables["shop", "parted"]["id"], 1, b"")
         assert not [key for key in into.cluster.contents() if key.startswith(prefix)]
-        drop, add = into.sent("ALTER TABLE")
+        add, drop, rename = into.sent("ALTER TABLE")
         assert drop.endswith("DROP INDEX `g`")
-        assert add.endswith("ADD KEY `g` (`v`) /*T![global_index] GLOBAL */")
+        assert add.endswith("ADD KEY `bkctl_rebuilt` (`v`) GLOBAL")
+        assert rename.endswith("RENAME INDEX `bkctl_rebuilt` TO `g`")
         assert into.sql.statements.index(add) < into.sql.statements.index(
             into.sent("ADMIN CHECK")[0]
         )

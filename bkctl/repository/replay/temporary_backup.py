@@ -1,0 +1,61 @@
+"""Write the metadata of a temporary incremental backup, which follows a chain in a repository."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from functools import reduce
+from operator import xor
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.br_compat import REPLAYED, REPLAYED_TABLES
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.meta import BackupFile, encode_meta
+from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME
+from bkctl.repository.backupmeta.table_meta import TableNotes
+from bkctl.repository.read.chain_reader import ChainReader
+
+
+def finalize_temporary(
+    folder: Path,
+    chain: ChainReader,
+    files: Sequence[BackupFile],
+    report: Report,
+    tables: TableNotes | None,
+) -> None:
+    """Link the `files` in `folder` to `chain`; `report` has the timestamps and the key ranges."""
+    base = chain.chain.backups[-1]
+    meta = replace(
+        base.meta,
+        files=tuple(files),
+        start_version=report.start_ts,
+        end_version=report.end_ts,
+        backup_size=sum(file.size for file in files),
+        br_version=REPLAYED_TABLES if chain.chain.links[-1].is_of_tables else REPLAYED,
+        tables=tables,
+        is_partial=False,
+    )
+    data = encode_meta(meta)
+    report = replace(
+        report,
+        cluster_id=meta.cluster_id,
+        files=len(files),
+        total_kvs=sum(file.total_kvs for file in files),
+        total_bytes=sum(file.total_bytes for file in files),
+        crc64xor=reduce(xor, (file.crc64xor for file in files), 0),
+        size=meta.backup_size,
+        base=base.name,
+        base_end_ts=base.meta.end_version,
+        base_sha256=base.stored.sha256,
+        backupmeta_sha256=hashlib.sha256(data).digest(),
+        covered=tuple(sorted(report.covered or (), key=lambda each: each.keys.start_key)),
+    )
+    window = chain.chain.summary(base).facts.window or KeyRange(b"", b"")
+    settings = {"start_key": window.start_key.hex(), "end_key": window.end_key.hex()}
+    (folder / LOCK_NAME).write_text(json.dumps({"settings": settings}))
+    (folder / REPORT_NAME).write_bytes(report.to_json())
+    (folder / META_NAME).write_bytes(data)

@@ -1,0 +1,238 @@
+"""Repair the indexes of damaged tables after a restore into a cluster in which TiDB is not running.
+
+Entries that point to lost rows are deleted. Everything else needs TiDB, which alone can compute an
+index entry from a row, so it is left to SQL statements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.chain_damage import keys_of
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.repository.read.table_key_ranges import tables_named_in
+from bkctl.restore.cluster.damaged_tables import (
+    DamageFinder,
+    TableDamage,
+    describe_lost_definitions,
+    describe_table_damage,
+    entry_ranges,
+)
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import write_records
+from bkctl.restore.plan import RestorePlan
+from bkctl.tidb.row.index_entries import row_keys
+from bkctl.tidb.schema import repair_statements as sql
+from bkctl.tidb.schema.identifiers import quoted
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.schema.table_info import Index, Table, read_model
+from bkctl.tidb.tablecodec import META, META_END, string_key
+
+_META = KeyRange(META, META_END)
+_KEYSPACES = KeyRange(b"x", b"y")
+_STARTUP_KEYS = (b"BootstrapKey", b"DDLTableVersion", b"NextGlobalID", b"SchemaVersionKey")
+_STARTUP_TABLES = ("mysql.tidb", "mysql.global_variables", "mysql.user")
+_IF_NO_START = (
+    "TiDB may not start or accept logins. In that case, restore into a new cluster with "
+    "--fill-from, or start TiDB in a new cluster and restore the tables with --tidb"
+)
+
+
+class RepairedTable(Struct, frozen=True):
+    """A damaged table after a restore.
+
+    - `notes`: what is wrong with it.
+    - `removed_entries`: how many dangling index entries were deleted; None if none was looked for.
+    - `sql`: the statements that the user must run; empty if the table is consistent.
+    - `duplicates_sql`: queries for the rows on which a unique index can fail.
+    """
+
+    name: str
+    notes: tuple[str, ...]
+    removed_entries: int | None
+    sql: tuple[str, ...]
+    duplicates_sql: tuple[str, ...]
+
+
+class RepairReport(Struct, frozen=True):
+    """The damaged tables of a restore, and `problems` that no statement of bkctl's solves."""
+
+    tables: tuple[RepairedTable, ...] = ()
+    problems: tuple[str, ...] = ()
+
+    @property
+    def needs_action(self) -> bool:
+        """Whether TiDB may be inconsistent until the user acts."""
+        return bool(self.problems) or any(each.sql for each in self.tables)
+
+
+class _Removal(Struct, frozen=True):
+    """The indexes from which to delete the entries that point into `lost`."""
+
+    table: Table
+    indexes: tuple[Index, ...]
+    lost: KeySet
+
+
+class IndexRepair:
+    """Plans the repair of a restore's damaged tables, and deletes their dangling index entries."""
+
+    def __init__(
+        self, plan: RestorePlan, reader: ChainReader, is_in_cluster: Callable[[KeyRange], bool]
+    ) -> None:
+        """Examine the tables; `is_in_cluster` tells whether the target has keys in a range."""
+        self._plan, self._reader, self._is_in_cluster = plan, reader, is_in_cluster
+        self._tables: list[RepairedTable] = []
+        self._removals: dict[int, _Removal] = {}
+        self._problems: list[str] = []
+        try:
+            self._examine()
+        except CorruptionError as e:
+            self._problems.append(f"cannot determine all damaged tables: {e}")
+
+    @property
+    def report(self) -> RepairReport:
+        """The damaged tables, and what has been done about them so far."""
+        return RepairReport(tuple(self._tables), tuple(dict.fromkeys(self._problems)))
+
+    def remove_dangling_entries(self, loader: Loader, folder: Path) -> None:
+        """Delete the index entries that point to lost rows; this can be repeated.
+
+        The deletes follow the backup's timestamp, as of which the cluster still equals the backup.
+        """
+        for number, removal in self._removals.items():
+            counts: list[int] = []
+            for index in removal.indexes:
+                deletes = self._dangling(removal, index, counts)
+                for files in write_records(deletes, self._plan.end_ts + 1, folder):
+                    loader.load_all(files)
+            self._tables[number] = replace(self._tables[number], removed_entries=sum(counts))
+
+    def _dangling(self, removal: _Removal, index: Index, counts: list[int]) -> Iterator[PairBatch]:
+        for keys in entry_ranges(removal.table, index):
+            for batch in self._reader.batches(keys.start_key, keys.end_key):
+                try:
+                    rows = row_keys(removal.table, index, batch.keys, batch.values)
+                except CorruptionError as e:
+                    raise DamagedBackupError(f"table {removal.table.name.text}: {e}") from e
+                if len(found := batch.take(_are_among(rows, removal.lost))):
+                    counts.append(len(found))
+                    yield replace(found, is_deleted=np.ones(len(found), np.bool_))
+
+    def _examine(self) -> None:
+        plan = self._plan
+        schemas, finder = SchemaReader(self._reader.pairs), DamageFinder(plan.losses, self._reader)
+        restored = plan.losses.within(plan.requested)
+        self._problems += describe_lost_definitions(restored, schemas.databases)
+        if any(string_key(key) in restored.missing for key in _STARTUP_KEYS) and schemas.databases:
+            self._problems.append(f"meta keys that TiDB reads at startup are lost. {_IF_NO_START}")
+        elif schemas.databases and (restored.missing | restored.doubted).meets(_META):
+            self._problems.append(
+                "TiDB's meta keys are damaged; check the tables, placement policies and resource "
+                "groups, and ADMIN SHOW DDL JOBS"
+            )
+        if self._reader.newest[1].api_version and (keys_of(restored.lost) | restored.doubted).meets(
+            _KEYSPACES
+        ):
+            self._problems.append(
+                "tables in API V2 keyspaces are not examined; if a TiDB uses a damaged keyspace, "
+                "run ADMIN CHECK TABLE on its tables"
+            )
+        tables = (
+            schemas.all_tables(keep_unreadable=True)
+            if schemas.databases
+            else tables_named_in(self._reader.newest[0])
+        )
+        for info in tables:
+            if info.problem:
+                self._problems.append(f"table {info.full_name} is not examined: {info.problem}")
+            elif plan.requested & keys_of_ids(info.physical_ids) and finder.affects(
+                info.database.id, info.physical_ids
+            ):
+                table = read_model(info.document, info.full_name)
+                self._add(info, table, finder.examine(info.database.id, table))
+
+    def _add(self, info: TableInfo, table: Table, damage: TableDamage) -> None:
+        name, notes = quoted(info.database.name, info.name), [*describe_table_damage(table, damage)]
+        removed = self._removable(table, damage)
+        cleaned = [each for each in damage.dangling if each not in removed]
+        replaced = [
+            each
+            for each in table.indexes
+            if each in damage.stale
+            or (each in (*cleaned, *damage.incomplete) and not sql.can_recover(table, each))
+        ]
+        statements = [
+            f"ADMIN {verb} INDEX {name} {quoted(each.name.text)}"
+            for verb, indexes in (("CLEANUP", cleaned), ("RECOVER", damage.incomplete))
+            for each in indexes
+            if each not in replaced
+        ]
+        rebuild = sql.plan_rebuild(table, name, replaced)
+        statements += rebuild.before
+        for index in rebuild.indexes:
+            statements += sql.replace_index(table, name, index)
+        statements += rebuild.after
+        if statements:
+            notes.append("its indexes disagree with its rows")
+        if damage.has_doubted_counters and table.sequence is None:
+            notes.append("its ID counters may be too low")
+            statements += sql.raise_counter_statements(table, name)
+            if table.auto_id_cache == 1 and not table.is_clustered:
+                self._problems.append(
+                    f"table {info.full_name}: no statement raises its row ID counter; copy its "
+                    "rows into a new table before you insert any"
+                )
+        if info.full_name in _STARTUP_TABLES and damage.ranges.missing:
+            self._problems.append(f"table {info.full_name} is damaged. {_IF_NO_START}")
+        if not notes:
+            return
+        if removed := tuple(each for each in removed if each not in replaced):
+            self._removals[len(self._tables)] = _Removal(table, removed, damage.rows.missing)
+        queries = (sql.duplicates_query(table, name, i) for i in damage.stale if i.is_unique)
+        self._tables.append(
+            RepairedTable(info.full_name, tuple(notes), None, tuple(statements), tuple(queries))
+        )
+
+    def _removable(self, table: Table, damage: TableDamage) -> tuple[Index, ...]:
+        """Return the indexes in which exactly the entries that point into lost ranges dangle.
+
+        That is not so if the ranges have rows after all, from a newer backup of the chain or from
+        another restore, or if another restore may still add the absent rows or the entries.
+        """
+        if not damage.dangling or damage.rows.absent:
+            return ()
+        for keys in damage.rows.missing.ranges:
+            if next(self._reader.pairs(keys.start_key, keys.end_key), None):
+                return ()
+            if self._is_in_cluster(keys):
+                return ()
+        has = self._plan.requested.has
+        return tuple(each for each in damage.dangling if all(map(has, entry_ranges(table, each))))
+
+
+def _are_among(keys: ByteStrings, ranges: KeySet) -> Mask:
+    """Return whether each key is in one of some bounded key ranges."""
+    bounds = [key for each in ranges.ranges for key in (each.start_key, each.end_key)]
+    width = max(int(keys.lengths.max()), *map(len, bounds))
+    at = np.searchsorted(_sortable(ByteStrings.of(bounds), width), _sortable(keys, width), "right")
+    found: Mask = at % 2 == 1
+    return found
+
+
+def _sortable(keys: ByteStrings, width: int) -> np.ndarray[tuple[int], np.dtype[np.bytes_]]:
+    """Return keys as scalars that sort like them: padded with zeros, and then their length."""
+    rows, padded = np.zeros((len(keys), width + 4), np.uint8), keys.padded()[:, :width]
+    rows[:, : padded.shape[1]] = padded * (np.arange(padded.shape[1]) < keys.lengths[:, None])
+    rows[:, width:] = keys.lengths.astype(">u4").view(np.uint8).reshape(-1, 4)
+    return rows.view(f"S{width + 4}").ravel()

@@ -1,0 +1,155 @@
+"""Generate the SQL that makes a table's indexes and ID counters agree with its rows.
+
+ADMIN RECOVER INDEX adds missing entries and ADMIN CLEANUP INDEX removes those without a row, but
+neither corrects an entry whose row has other values. Such an index is replaced. The new index is
+built before the old one is dropped, because a foreign key may need it, and so that duplicate rows
+stop the statements while the table still has its definition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import count
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.tidb.schema.ddl import index_definition, string_literal
+from bkctl.tidb.schema.identifiers import quoted
+from bkctl.tidb.schema.table_info import UNSIGNED, Column, Index, Name, Table
+
+_TEMPORARY = "bkctl_rebuilt"
+_BITS = 64
+
+
+class Rebuild(Struct, frozen=True):
+    """The `indexes` to replace in order, and the statements to run before and after that."""
+
+    before: tuple[str, ...]
+    indexes: tuple[Index, ...]
+    after: tuple[str, ...]
+
+
+def stored_indexes(table: Table) -> list[Index]:
+    """Return the indexes that have entries in TiKV."""
+    return [
+        each
+        for each in table.indexes
+        if not each.is_columnar and not (each.is_primary and table.is_clustered)
+    ]
+
+
+def can_recover(table: Table, index: Index) -> bool:
+    """Return whether ADMIN RECOVER and ADMIN CLEANUP handle an index in all TiDB versions."""
+    is_generated = any(each.generated_expr_string for each in _columns(table, index))
+    return not (is_generated or index.condition_expr_string or index.global_index_version)
+
+
+def plan_rebuild(table: Table, name: str, indexes: Sequence[Index]) -> Rebuild:
+    """Return how to replace some indexes of the table `name`, which is already quoted."""
+    before, after = list[str](), list[str]()
+    if indexes and table.cache_table_status:
+        before.append(f"ALTER TABLE {name} NOCACHE")
+        after.append(f"ALTER TABLE {name} CACHE")
+    unique = [each for each in stored_indexes(table) if each.is_unique]
+    invisible = [each for each in unique if each.is_invisible]
+    if invisible and not table.is_clustered and any(each.is_unique for each in indexes):
+        # Without a primary key, the first unique index takes its place and must be visible. All
+        # unique indexes are replaced, so that they keep their order.
+        alter = [f"ALTER TABLE {name} ALTER INDEX {quoted(each.name.text)}" for each in invisible]
+        before += (f"{each} VISIBLE" for each in alter)
+        after[:0] = (f"{each} INVISIBLE" for each in alter)
+        others = [each for each in indexes if not each.is_unique]
+        indexes = [*(replace(each, is_invisible=False) for each in unique), *others]
+    if any(each.is_primary for each in indexes):
+        before.append("SET SESSION sql_require_primary_key = OFF")
+    return Rebuild(tuple(before), tuple(indexes), tuple(after))
+
+
+def replace_index(table: Table, name: str, index: Index) -> list[str]:
+    """Return the statements that replace the index of this name with a newly built `index`.
+
+    Only the statements that add an index can fail on duplicate rows.
+    """
+    alter, own = f"ALTER TABLE {name}", quoted(index.name.text)
+    if is_expression(table, index):
+        # No foreign key can need it, and older versions do not rename its hidden columns.
+        return [f"{alter} DROP INDEX {own}", add_index(table, name, index)]
+    free = free_index_name(table)
+    stand_in = replace(index, name=Name(free), is_primary=False)
+    if index.is_primary:
+        last = [add_index(table, name, index), f"{alter} DROP INDEX {quoted(free)}"]
+    else:
+        last = [f"{alter} RENAME INDEX {quoted(free)} TO {own}"]
+    return [add_index(table, name, stand_in), f"{alter} DROP INDEX {own}", *last]
+
+
+def add_index(table: Table, name: str, index: Index) -> str:
+    """Return the statement that adds an index, without comments, which some clients remove."""
+    plain = replace(index, is_global=False, is_invisible=False)
+    clause = index_definition(table, plain).removesuffix(" /*T![clustered_index] NONCLUSTERED */")
+    options = (" INVISIBLE" * index.is_invisible) + (" GLOBAL" * index.is_global)
+    return f"ALTER TABLE {name} ADD {clause}{options}"
+
+
+def is_expression(table: Table, index: Index) -> bool:
+    """Return whether an index has an expression among its parts."""
+    return any(each.hidden for each in _columns(table, index))
+
+
+def free_index_name(table: Table) -> str:
+    """Return a name that no index of the table has."""
+    taken = {each.name.folded for each in table.index_info or ()}
+    names = (f"{_TEMPORARY}{number or ''}" for number in count())
+    return next(each for each in names if each not in taken)
+
+
+def duplicates_query(table: Table, name: str, index: Index) -> str:
+    """Return the query that lists the values that several rows have in a unique index."""
+    parts = []
+    for part, column in zip(index.columns, _columns(table, index), strict=True):
+        text = f"({column.generated_expr_string})" if column.hidden else quoted(column.name.text)
+        parts.append(text if part.length == -1 else f"LEFT({text}, {part.length})")
+    listed, known = ", ".join(parts), " AND ".join(f"{each} IS NOT NULL" for each in parts)
+    return (
+        f"SELECT {listed}, COUNT(*) FROM {name} USE INDEX () WHERE {known} "
+        f"GROUP BY {listed} HAVING COUNT(*) > 1"
+    )
+
+
+def raise_counter_statements(table: Table, name: str) -> Iterator[str]:
+    """Yield statements that raise a table's ID counters above the IDs in its rows.
+
+    They cannot raise a row ID counter that is separate from AUTO_INCREMENT (AUTO_ID_CACHE=1).
+    """
+    used = []
+    if (column := table.auto_increment_column) is not None:
+        used.append(quoted(column.name.text))
+    if not table.is_clustered and table.auto_id_cache != 1:
+        used.append(_low_bits("_tidb_rowid", _BITS - 1 - table.max_shard_row_id_bits))
+    if used:
+        yield from _raise_option(name, "AUTO_INCREMENT", used)
+    if table.auto_random_bits:
+        column = table.primary_columns[0]
+        bits = (table.auto_random_range_bits or _BITS) - table.auto_random_bits
+        low = _low_bits(quoted(column.name.text), bits - (not column.has(UNSIGNED)))
+        yield from _raise_option(name, "AUTO_RANDOM_BASE", [low])
+
+
+def _low_bits(expression: str, bits: int) -> str:
+    return f"{expression} & {(1 << bits) - 1}"
+
+
+def _raise_option(name: str, option: str, used: Sequence[str]) -> Iterator[str]:
+    highest = ", ".join(f"COALESCE(MAX({each}), 0)" for each in used)
+    alter = string_literal(f"ALTER TABLE {name} {option} = ")
+    yield (
+        f"SET @bkctl = (SELECT CONCAT({alter}, GREATEST({highest}, 0) + 1) "
+        f"FROM {name} USE INDEX ())"
+    )
+    yield "PREPARE bkctl FROM @bkctl"
+    yield "EXECUTE bkctl"
+
+
+def _columns(table: Table, index: Index) -> list[Column]:
+    return [(table.cols or [])[each.offset] for each in index.columns]

@@ -1,0 +1,206 @@
+"""Test that restores and exports of partial and damaged backups repair, fill and list keys."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from bkctl.tidb.tablecodec import hash_range, string_key, table_prefix
+from tests.repository.read.test_chain_salvage import flip_block
+from tests.restore.rows import rows_of
+from tests.support.console import Outcome, bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.sql import SqlServer
+from tests.support.inline_execution import inline
+from tests.support.partial_backups import make_partial, pairs_in
+from tests.support.take_backup import backup, files_of
+from tests.tidb.living import LivingTidb
+from tests.tidb.made import Json, column, index, index_key, number, row_key, row_v2
+from tests.tidb.stores import opened
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
+
+
+class Made(NamedTuple):
+    """A repository with the backups `old` and `new`, their pairs, and the tables of `new`."""
+
+    repository: Path
+    old: dict[bytes, bytes]
+    new: dict[bytes, bytes]
+    tables: dict[str, Json]
+    database_id: int
+
+    def rows(self, table: str, first: int, stop: int) -> tuple[bytes, bytes]:
+        table_id = self.tables[table]["id"]
+        return row_key(table_id, number(first)), row_key(table_id, number(stop))
+
+    def copy_with_orders(self, folder: Path) -> Path:
+        """Copy the repository, and return the file of `new` that has the rows of `orders`."""
+        shutil.copytree(self.repository, folder)
+        key = self.rows("orders", 0, 1)[0]
+        (file,) = (each for each in files_of(folder, "new") if each.start_key <= key < each.end_key)
+        return folder / "new" / file.name
+
+    def partial(self, folder: Path, *lost: tuple[bytes, bytes], **more) -> tuple[object, ...]:
+        make_partial(self.repository, "new", folder / "rescued" / "p", lost, **more)
+        return "p", "--storage", folder / "rescued"
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
+    """Between the backups, `orders` is updated, `emptied` is truncated, and `retyped` altered."""
+    folder = tmp_path_factory.mktemp("tables")
+    store, tidb = opened(folder / "store")
+
+    def create(name: str) -> Json:
+        table = tidb.create_table("shop", name, index_info=[index(1, "iv")])
+        for handle in range(10):
+            tidb.insert(table["id"], handle, b"v%d" % handle, (1,))
+        return table
+
+    with store:
+        tidb.create_database("shop")
+        tables = {name: create(name) for name in ("orders", "emptied", "retyped")}
+        old_ts = tidb.mark()
+        tidb.put(row_key(tables["orders"]["id"], number(4)), row_v2({2: b"v4", 3: b"later"}))
+        tidb.drop_table("shop", "emptied")
+        tables["emptied"] = create("emptied")
+        cols = [tables["retyped"]["cols"][0], column(7, "v") | {"offset": 1}]
+        tidb.write_table("shop", tables["retyped"] | {"cols": cols})
+        new_ts = tidb.mark()
+        store.set_regions([(2, b"", b"", 1)])
+        store.write_region_map(folder / "store.regions.json")
+    repository = folder / "backups"
+    with inline():
+        backup(folder / "store", repository, end_ts=old_ts, name="old")
+        backup(folder / "store", repository, end_ts=new_ts, name="new")
+    pairs = pairs_in(repository, "old"), pairs_in(repository, "new")
+    return Made(repository, *pairs, tables, tidb.now.databases["shop"]["id"])
+
+
+def into_cluster(folder: Path, *options: object) -> tuple[Outcome, dict[bytes, bytes]]:
+    with Cluster(folder, stores=1) as cluster:
+        state = {"XDG_STATE_HOME": str(folder)}
+        outcome = bkctl("restore", *options, "--pd", cluster.pd_address, "--verify", env=state)
+        return outcome, cluster.contents()
+
+
+def within(pairs: dict[bytes, bytes], keys: tuple[bytes, bytes]) -> dict[bytes, bytes]:
+    return {key: value for key, value in pairs.items() if keys[0] <= key < keys[1]}
+
+
+def test_index_entries_of_lost_rows_are_removed(made: Made, tmp_path: Path) -> None:
+    lost = made.rows("orders", 3, 6)
+    outcome, contents = into_cluster(tmp_path, *made.partial(tmp_path, lost), "--partial", "--json")
+    assert outcome.code == 0, outcome.stderr
+    handles = tuple(map(number, (3, 4, 5)))
+    gone = {key for key in made.new if key.startswith(lost[0][:9]) and key.endswith(handles)}
+    assert len(gone) == 6
+    assert contents == {key: value for key, value in made.new.items() if key not in gone}
+    (table,) = outcome.document["damaged_tables"]
+    assert (table["name"], table["removed_index_entries"], table["sql"]) == ("shop.orders", 3, [])
+    assert outcome.document["lost"][0]["tables"] == ["shop.orders"]
+
+
+def test_the_rest_is_left_to_printed_statements(made: Made, tmp_path: Path) -> None:
+    orders = made.tables["orders"]["id"]
+    entries = index_key(orders, 1, b""), index_key(orders, 1, b"\x01v3")
+    source = made.partial(tmp_path, entries, uncertain=[made.rows("emptied", 0, 2)])
+    outcome, _ = into_cluster(tmp_path, *source, "--partial")
+    assert outcome.code == 8
+    assert [line.strip() for line in outcome.stdout.splitlines() if line.endswith(";")] == [
+        "ADMIN RECOVER INDEX `shop`.`orders` `iv`;",
+        "ALTER TABLE `shop`.`emptied` NOCACHE;",
+        "ALTER TABLE `shop`.`emptied` ADD KEY `bkctl_rebuilt` (`v`);",
+        "ALTER TABLE `shop`.`emptied` DROP INDEX `iv`;",
+        "ALTER TABLE `shop`.`emptied` RENAME INDEX `bkctl_rebuilt` TO `iv`;",
+        "ALTER TABLE `shop`.`emptied` CACHE;",
+    ]
+
+
+def test_tidb_builds_the_indexes_of_a_damaged_backup(made: Made, tmp_path: Path) -> None:
+    def restore(*source: object) -> tuple[Outcome, list[bytes], list[str]]:
+        folder = tmp_path / str(len(source))
+        opened(folder / "store-1")[0].close()
+        with Cluster(folder, stores=1) as cluster:
+            tidb = LivingTidb(cluster, made.tables.values())
+            with SqlServer(tidb.answer) as sql:
+                target = ("--pd", cluster.pd_address, "--tidb", sql.address, "--json")
+                outcome = bkctl("restore", *source, *target, "--filter", "shop.orders")
+                prefix = table_prefix(tidb.tables["shop", "orders"]["id"])
+                keys = [key[9:11] for key in cluster.contents() if key.startswith(prefix)]
+                return outcome, keys, sql.statements
+
+    source = made.partial(tmp_path, made.rows("orders", 3, 6))
+    outcome, keys, statements = restore(*source, "--partial")
+    assert (outcome.code, keys) == (0, [b"_r"] * 7)
+    assert any("ADD KEY" in each for each in statements)
+    assert "some rows are lost" in outcome.document["tables"][0]["notes"]
+
+    flip_block(made.copy_with_orders(tmp_path / "damaged"), 0)
+    options = ("--skip-damaged", "--fill-from", "old")
+    outcome, keys, _ = restore("new", "--storage", tmp_path / "damaged", *options)
+    assert (outcome.code, keys) == (8, [b"_r"] * 10)
+    assert "filled from backup old" in outcome.document["older"][0]["reason"]
+
+
+def test_a_damaged_backup_is_restored_into_a_cluster(made: Made, tmp_path: Path) -> None:
+    made.copy_with_orders(tmp_path / "damaged").unlink()
+    source = ("new", "--storage", tmp_path / "damaged", "--json")
+    refused, _ = into_cluster(tmp_path / "a", *source)
+    assert (refused.code, "add --skip-damaged" in refused.stderr) == (5, True)
+    outcome, contents = into_cluster(tmp_path / "b", *source, "--skip-damaged")
+    assert (outcome.code, outcome.document["status"]) == (8, "partial")
+    assert not within(contents, made.rows("orders", 0, 10))
+    assert within(contents, made.rows("emptied", 0, 10))
+
+
+def test_only_tables_that_still_fit_are_filled(made: Made, tmp_path: Path) -> None:
+    lost = [made.rows(name, 3, 6) for name in made.tables]
+    source = (*made.partial(tmp_path, *lost), "--fill-from", made.repository / "old", "--json")
+    restored = bkctl("restore", *source, "--partial", "--to", tmp_path / "db")
+    assert restored.code == 8, restored.stderr
+    expected = {k: v for k, v in made.new.items() if not any(a <= k < b for a, b in lost)}
+    assert rows_of(tmp_path / "db") == expected | within(made.old, lost[0])
+    assert [each["tables"] for each in restored.document["older"]] == [["shop.orders"]]
+    assert len(restored.document["lost"]) == 2
+    assert "truncated" in restored.stderr
+    assert "column 'v' may have changed its type" in restored.stderr
+
+    target = ("--to", tmp_path / "csv", "--format", "csv", "--filter", "shop.orders")
+    exported = bkctl("export", *source, *target)
+    assert exported.code == 8, exported.stderr
+    assert "filled from backup old" in exported.document["damaged_rows"][0]
+    assert len(next((tmp_path / "csv").glob("shop.orders.*.csv")).read_text().splitlines()) == 11
+
+
+def test_lost_meta_keys(made: Made, tmp_path: Path) -> None:
+    counter, database = string_key(b"NextGlobalID"), b"DB:%d" % made.database_id
+    last = hash_range(database, b"Table:%d" % made.tables["emptied"]["id"])[0]
+    definitions = hash_range(database)[0], last
+    source = (*made.partial(tmp_path, (counter, counter + b"\0"), definitions), "--partial")
+    refused, contents = into_cluster(tmp_path / "a", *source)
+    assert (refused.code, contents) == (2, {})
+    assert "--fill-from" in refused.stderr
+
+    outcome, contents = into_cluster(
+        tmp_path / "b", *source, "--fill-from", made.repository / "old"
+    )
+    assert outcome.code == 8
+    assert "definitions of database shop may be outdated" in outcome.stderr
+    assert int(contents[counter]) > int(made.new[counter])
+    # The definition from before the TRUNCATE does not come back next to the current one.
+    assert (
+        within(contents, hash_range(database)).keys()
+        == within(made.new, hash_range(database)).keys()
+    )
+
+
+def test_a_later_backup_is_refused(made: Made, tmp_path: Path) -> None:
+    source = ("old", "--storage", made.repository, "--to", tmp_path / "db")
+    for older, message in (("new", "it ends at"), (made.repository, "no other complete backup")):
+        outcome = bkctl("restore", *source, "--fill-from", older)
+        assert (outcome.code, message in outcome.stderr) == (2, True)
