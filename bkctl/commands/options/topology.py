@@ -29,7 +29,6 @@ _INSTEAD = {
     "executor": "--topology starts its own Dask workers",
     "cluster": "the topology lists the stores",
     "part": "--topology backs up all stores in one run",
-    "skip_damaged": "a corrupt store is rescued on its own host, with --db",
 }
 
 

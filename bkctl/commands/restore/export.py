@@ -130,7 +130,6 @@ def _with_remote_stores(options: ExportOptions) -> tuple[ExportOptions, RemoteCl
         wal_dir=options.access.wal_dir,
         raft_dir=options.access.raft_dir,
         store_id=options.backups.store_id,
-        skip_damaged=options.skip_damaged,
     )
     if remote is None:
         return options, None

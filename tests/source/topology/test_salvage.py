@@ -129,3 +129,15 @@ def test_a_real_store_that_died_first_catches_up_across_a_split(hosts, tmp_path)
     local = bkctl("backup", "--db", *stores, "--storage", tmp_path / "local", *options)
     assert remote.code == local.code == 0, remote.stderr + local.stderr
     assert figures(remote.document) == figures(local.document) == figures(window)
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
+def test_an_export_lists_the_keys_that_no_host_has(hosts, tmp_path):
+    hosts.add(a_lost_primary_key(tmp_path)[0])
+    options = "--to", tmp_path / "out", "--at", END_TS, "--format", "csv", "--skip-damaged"
+    done = run(hosts, "export", *options, "--jobs", 1)
+    assert done.code == 8, done.stderr
+    assert "outcome is unknown" in (tmp_path / "out" / "damaged-rows.txt").read_text()
+    files = (tmp_path / "out").glob("*.csv")
+    saved = sum(len(each.read_text().splitlines()) - 1 for each in files)
+    assert len(ROWS) - 4 <= saved <= len(ROWS) - 2
