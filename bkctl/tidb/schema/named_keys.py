@@ -82,7 +82,8 @@ class NamedKeys:
                 _check_row(text, each)
         if not found or found[0].raw_key is None:
             raise UsageError(
-                f"{text!a} is not a key of any known table; write db.table or db.table_r7"
+                f"{text!a} is not a key of any known table; write a table as DATABASE.TABLE, or "
+                "its row with the ID 7 as DATABASE.TABLE_r7"
             )
         return found[0].raw_key
 
