@@ -253,8 +253,8 @@ class Chains:
             partial = [name for name, backup in self._by_name.items() if backup.is_complete]
             if partial:
                 raise UsageError(
-                    f"{self._where}: the repository has no complete backup except {partial[-1]}, "
-                    "which is partial; specify it by name to use it"
+                    f"{self._where}: the repository has no complete backup; to use the partial "
+                    f"backup {partial[-1]}, specify it by name"
                 )
             for backup in self._by_name.values():
                 check_has_snapshot(self._where, backup)

@@ -47,7 +47,7 @@ def test_a_partial_backup_is_used_only_on_request(damaged: Path, tmp_path: Path)
 
     target = tmp_path / "restored"
     assert (
-        "has no complete backup except x-partial"
+        "has no complete backup; to use the partial backup x-partial,"
         in bkctl("restore", *repository, "--to", target).stderr
     )
     refused = bkctl("restore", "x-partial", *repository, "--to", target)
