@@ -91,3 +91,14 @@ def test_a_corrupt_file_costs_only_its_tables_and_later_times(tmp_path: Path) ->
     for later in log.glob("v1/*/02/1/schema-meta/*"):
         later.unlink()
     assert run("export", log, out, "--at", intact_to)[0] == 0
+
+
+def test_a_restore_lists_the_keys_of_a_damaged_log_as_lost(tmp_path: Path) -> None:
+    log = take_log(tmp_path / "log")
+    shutil.rmtree(log / "v1/backupmeta")
+    source = ("--storage", require_shared() / "pitr/full", "--log", log, "--skip-damaged")
+    target = ("--to", tmp_path / "out", "--filter", "bazaar.members", "--allow-gaps")
+    document = bkctl("restore", *source, *target, "--dry-run", "--json").document
+    assert document["lost"]
+    assert all("bazaar.members" in each["tables"] for each in document["lost"])
+    assert document["uncertain"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
-from bkctl.ui.terminal import log
+from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
@@ -26,6 +26,23 @@ def warn_of_damage(request: RestoreRequest, plan: RestorePlan) -> None:
         load_table_names(request.storage, plan.chain[-1].name, request.cipher)
 
 
+def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
+    """Warn about the requested keys that the backup chain left out or never covered."""
+    from bkctl.repository.read.chain_damage import keys_of
+
+    uncovered = plan.uncovered - keys_of(plan.losses.lost)  # Lost keys have their own list.
+    if plan.holes or uncovered:
+        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
+    for hole in plan.holes:
+        log.warning("gaps", f"some keys are not restored: {hole}")
+    if uncovered:
+        message = (
+            f"the backup never covered keys {uncovered}, so they are not restored; "
+            "use another backup for them"
+        )
+        log.warning("gaps", message, gaps=len(uncovered.ranges))
+
+
 def advise_skip_damaged(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
     """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
@@ -37,22 +54,34 @@ def advise_skip_damaged(request: RestoreRequest, findings: tuple[Finding, ...]) 
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:
-    """Return the JSON fields `lost`, `uncertain` and `older`, those that are not empty."""
-    tables = tables_by_key()
+    """Return the JSON fields `lost`, `uncertain` and `older`, those that are not empty.
+
+    The keys whose changes a damaged log may lack are in both `lost` and `uncertain`.
+    """
+    from bkctl.repository.read.chain_damage import keys_of
+
+    tables, listed = tables_by_key(), _listed(plan)
+    lost = keys_of(plan.losses.lost)
+    if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
+        listed["lost"] = (*listed.get("lost", ()), *of_log)
     return {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
-        for kind, losses in _listed(plan).items()
+        for kind, losses in listed.items()
     }
 
 
 def print_ranges(page: Page, plan: RestorePlan) -> None:
     """Print the lost, uncertain and older key ranges, with their tables and rows."""
+    from bkctl.ui.reports.lost_rows import row_lines
+
     tables = tables_by_key()
     for kind, losses in _listed(plan).items():
         for each in losses[:_MAX_SHOWN]:
-            page.line(f"  {kind:<7} {tables.describe(each)}")
+            page.line(f"  {kind:<7} {tables.describe_keys(each)}")
         if len(losses) > _MAX_SHOWN:
             page.line(f"  {kind:<7} {len(losses) - _MAX_SHOWN:,} more key ranges (see --json)")
+        for line in row_lines((each.keys for each in losses), tables):
+            page.line(f"  {kind}: {line}")
 
 
 def _listed(plan: RestorePlan) -> dict[str, tuple[Loss, ...]]:
@@ -66,7 +95,7 @@ def repair_document(report: RepairReport) -> dict[str, object]:
     return {
         "damaged_tables": [
             {
-                "name": each.name,
+                "name": _name(each),
                 "notes": list(each.notes),
                 "removed_index_entries": each.removed_entries,
                 "sql": list(each.sql),
@@ -81,29 +110,39 @@ def repair_document(report: RepairReport) -> dict[str, object]:
 def print_tables(page: Page, report: RepairReport) -> None:
     """Print what is wrong with each damaged table."""
     for each in report.tables:
-        page.line(f"  damaged {each.name}: {_describe(each)}")
+        page.line(f"  damaged {_name(each)}: {_describe(each)}")
 
 
 def print_statements(page: Page, report: RepairReport) -> None:
     """Print all statements that the user must run to repair the damaged tables."""
+    from bkctl.tidb.schema.repair_statements import printable_statements
+
     if left := [each for each in report.tables if each.sql]:
         page.line("")
         page.line(
             "These tables give wrong answers until they are repaired. Start TiDB, and before any "
-            "application connects, run in one session:"
+            "application connects, run in one session, stopping at any error:"
         )
     for each in left:
-        page.line(f"  -- {each.name}")
+        page.line(f"  -- {_name(each)}")
         for query in each.duplicates_sql:
             page.line(f"  -- On 'Duplicate entry', list the conflicting rows: {query};")
         for statement in each.sql:
-            page.line(f"  {statement};")
+            # With --redact, hexadecimal text would reveal the names.
+            for part in [statement] if redaction.is_on() else printable_statements(statement):
+                page.line(f"  {part};")
+
+
+def _name(table: RepairedTable) -> str:
+    return redaction.names([table.name])[0]
 
 
 def _describe(table: RepairedTable) -> str:
     parts = list(table.notes)
     if table.removed_entries:
         parts.append(f"removed {format_count(table.removed_entries, 'dangling index key')}")
-    if not table.sql:
+    if table.has_dangling_entries:
+        parts.append("a restore that finishes removes its dangling index keys")
+    elif not (table.sql or table.needs_check):
         parts.append("it needs no repair")
     return "; ".join(parts)

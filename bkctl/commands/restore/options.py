@@ -161,8 +161,11 @@ class RestoreOptions(OptionGroup, frozen=True):
         directory, backups, fetching = self.directory, self.backups, self.fetching
         damage = self.damage
         exact = "--update" if directory.update else "--as-new" if self.cluster.as_new else ""
+        is_explicit = damage.skip_damaged and not value_origin(ctx, "skip_damaged")
+        # A configured value must not put a corrupt backup into a cluster, or replace intact data.
+        skips_damaged = damage.skip_damaged if pd is None and not exact else is_explicit
         for name, is_given in (
-            ("--skip-damaged", damage.skip_damaged and not value_origin(ctx, "skip_damaged")),
+            ("--skip-damaged", is_explicit),
             ("--fill-from", damage.fill_from is not None),
         ):
             if exact and is_given:
@@ -185,7 +188,7 @@ class RestoreOptions(OptionGroup, frozen=True):
             update=directory.update,
             rate_limit=parse_rate_limit(fetching.rate_limit),
             store_id=backups.store_id,
-            skips_damaged=damage.skip_damaged and not exact,
+            skips_damaged=skips_damaged,
             work_dir=fetching.work_dir,
         )
         _check_target_options(self.cluster, self.tidb, pd)

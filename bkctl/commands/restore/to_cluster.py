@@ -171,6 +171,7 @@ def into_cluster(
         finally:
             line.close()
     damage_report.warn_of_damage(request.what, result.plan)
+    damage_report.warn_of_gaps(request.what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     settings = result.settings
     failures = (

@@ -17,6 +17,7 @@ from bkctl.commands.restore.damage_report import (
     print_ranges,
     ranges_document,
     warn_of_damage,
+    warn_of_gaps,
 )
 from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -118,16 +119,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
     warn_of_damage(request, plan)
-    if plan.holes or plan.uncovered or plan.limited_to:
-        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
-    for hole in plan.holes:
-        log.warning("gaps", f"some keys are not restored: {hole}")
-    if plan.uncovered:
-        message = (
-            f"the backup never covered keys {plan.uncovered}, so they are not restored; "
-            "use another backup for them"
-        )
-        log.warning("gaps", message, gaps=len(plan.uncovered.ranges))
+    warn_of_gaps(request, plan)
     if plan.chain[-1].facts.is_lacking and not (plan.holes or plan.uncovered):
         message = (
             f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged; "
@@ -135,6 +127,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
         )
         log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
+        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
         keys = KeySet((plan.limited_to,))
         log.warning(
             "limited",
@@ -198,7 +191,7 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
     parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
     if plan.partial:
-        parts.append(f"{format_count(plan.partial)} of them partially used")
+        parts.append(f"{format_count(plan.partial)} of them cut to the needed keys")
     if plan.left_out:
         parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")

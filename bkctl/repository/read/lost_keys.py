@@ -92,16 +92,20 @@ class TablesByKey:
         last = bisect_left(self._starts, keys.end_key) if keys.end_key else len(self._starts)
         return list(dict.fromkeys(self._names[first:last]))
 
-    def describe(self, loss: Loss, what: str = "keys") -> str:
-        """Return a line with the tables, `what`, the bounds, the reason and the rows of a loss."""
+    def describe_keys(self, loss: Loss, what: str = "keys") -> str:
+        """Return a line with the tables, `what`, the bounds and the reason of a loss."""
         start, end = loss.keys.start_key.hex().upper(), loss.keys.end_key.hex().upper()
         names = self.of(loss.keys)
         shown = ", ".join(names[:_MAX_NAMES])
         if len(names) > _MAX_NAMES:
             shown += f" and {len(names) - _MAX_NAMES:,} more"
         prefix = f"{'table' if len(names) == 1 else 'tables'} {shown}: " if names else ""
+        return f"{prefix}{what} [{start}, {end}): {loss.reason}"
+
+    def describe(self, loss: Loss, what: str = "keys") -> str:
+        """Return the line of `describe_keys`, followed by the rows of the loss."""
         rows = self.rows(loss.keys)
         held = "".join(f"; {each}" for each in rows[:_MAX_NAMES])
         if len(rows) > _MAX_NAMES:
             held += f"; and {len(rows) - _MAX_NAMES:,} more"
-        return f"{prefix}{what} [{start}, {end}): {loss.reason}{held}"
+        return self.describe_keys(loss, what) + held

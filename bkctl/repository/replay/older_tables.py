@@ -37,7 +37,7 @@ def match_tables(
                 reason := _find_obstacle(table, owners.get(physical_id))
             ):
                 refused.append(physical_id)
-                reasons.append(f"table {name} is not filled: {reason}")
+                reasons.append(f"table {name}: not filled: {reason}")
     dropped = owners.keys() - {each for table in tables for each in table.physical_ids}
     return TableMatch(keys_of_ids(refused), tuple(reasons), keys_of_ids(dropped))
 

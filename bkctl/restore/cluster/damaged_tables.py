@@ -17,9 +17,10 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_damage import ChainDamage, keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.counters import KINDS
+from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.repair_statements import stored_indexes
-from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
+from bkctl.tidb.schema.table_info import Index, Table
 from bkctl.tidb.tablecodec import TablePart, hash_range
 
 DATABASE_LIST = KeyRange(*hash_range(b"DBs"))
@@ -106,7 +107,8 @@ def entry_ranges(table: Table, index: Index) -> tuple[KeyRange, ...]:
 def describe_table_damage(table: Table, damage: TableDamage) -> Iterator[str]:
     """Yield what the user must know about a damaged table, apart from its indexes and counters."""
     kinds = (
-        ("some rows are lost", damage.rows.missing),
+        ("some rows are lost", damage.rows.lost),
+        ("some keys are not in the backup", damage.ranges.absent),
         ("some rows are uncertain", damage.rows.uncertain),
         ("some rows are from an older backup", damage.rows.older),
         ("the definition may be outdated", damage.has_doubted_definition),
@@ -114,9 +116,6 @@ def describe_table_damage(table: Table, damage: TableDamage) -> Iterator[str]:
     yield from (text for text, is_true in kinds if is_true)
     if table.sequence is not None and damage.has_doubted_counters:
         yield "the sequence may repeat values; set its next value with SETVAL()"
-    for index in table.index_info or () if damage.ranges else ():
-        if index.state != PUBLIC:
-            yield f"index {index.name.text!a} was being added or dropped; drop it if it appears"
 
 
 def describe_lost_definitions(
@@ -130,13 +129,13 @@ def describe_lost_definitions(
         keys = KeyRange(*hash_range(b"DB:%d" % each.id, b"Table:", b"Table;"))
         if missing.meets(keys):
             yield (
-                f"table definitions of database {each.name} are lost, so tables may be missing; "
-                "--fill-from takes the definitions from an older backup"
+                f"table definitions of database {quoted(each.name)} are lost, so tables may be "
+                "missing; --fill-from takes the definitions from an older backup"
             )
         elif doubted.meets(keys):
             yield (
-                f"table definitions of database {each.name} may be outdated, so recently created "
-                "or truncated tables may be missing or empty"
+                f"table definitions of database {quoted(each.name)} may be outdated, so recently "
+                "created or truncated tables may be missing or empty"
             )
 
 

@@ -35,10 +35,11 @@ from bkctl.tidb.row.index_entries import row_keys
 from bkctl.tidb.schema import repair_statements as sql
 from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
-from bkctl.tidb.schema.table_info import Index, Table, read_model
-from bkctl.tidb.tablecodec import META, META_END, string_key
+from bkctl.tidb.schema.table_info import PUBLIC, Index, Table, read_model
+from bkctl.tidb.tablecodec import META, META_END, string_key, table_prefix
 
 _META = KeyRange(META, META_END)
+_TABLES = table_prefix(0), table_prefix((1 << 63) - 1)
 _KEYSPACES = KeyRange(b"x", b"y")
 _STARTUP_KEYS = (b"BootstrapKey", b"DDLTableVersion", b"NextGlobalID", b"SchemaVersionKey")
 _STARTUP_TABLES = ("mysql.tidb", "mysql.global_variables", "mysql.user")
@@ -55,6 +56,8 @@ class RepairedTable(Struct, frozen=True):
     - `removed_entries`: how many dangling index entries were deleted; None if none was looked for.
     - `sql`: the statements that the user must run; empty if the table is consistent.
     - `duplicates_sql`: queries for the rows on which a unique index can fail.
+    - `has_dangling_entries`: the restore has yet to delete such entries.
+    - `needs_check`: the user must do something for which there is no statement.
     """
 
     name: str
@@ -62,6 +65,8 @@ class RepairedTable(Struct, frozen=True):
     removed_entries: int | None
     sql: tuple[str, ...]
     duplicates_sql: tuple[str, ...]
+    has_dangling_entries: bool = False
+    needs_check: bool = False
 
 
 class RepairReport(Struct, frozen=True):
@@ -73,7 +78,7 @@ class RepairReport(Struct, frozen=True):
     @property
     def needs_action(self) -> bool:
         """Whether TiDB may be inconsistent until the user acts."""
-        return bool(self.problems) or any(each.sql for each in self.tables)
+        return bool(self.problems) or any(each.sql or each.needs_check for each in self.tables)
 
 
 class _Removal(Struct, frozen=True):
@@ -116,7 +121,9 @@ class IndexRepair:
                 deletes = self._dangling(removal, index, counts)
                 for files in write_records(deletes, self._plan.end_ts + 1, folder):
                     loader.load_all(files)
-            self._tables[number] = replace(self._tables[number], removed_entries=sum(counts))
+            self._tables[number] = replace(
+                self._tables[number], removed_entries=sum(counts), has_dangling_entries=False
+            )
 
     def _dangling(self, removal: _Removal, index: Index, counts: list[int]) -> Iterator[PairBatch]:
         for keys in entry_ranges(removal.table, index):
@@ -131,9 +138,14 @@ class IndexRepair:
 
     def _examine(self) -> None:
         plan = self._plan
-        schemas, finder = SchemaReader(self._reader.pairs), DamageFinder(plan.losses, self._reader)
+        # Without its meta keys, the backup's tables are those by which the keys were selected.
+        defined = plan.loaded if plan.requested.meets(_META) else plan.schemas
+        schemas = SchemaReader(ChainReader(defined, self._reader.cipher).pairs)
+        finder = DamageFinder(plan.losses, self._reader)
         restored = plan.losses.within(plan.requested)
-        self._problems += describe_lost_definitions(restored, schemas.databases)
+        lost_definitions = list(describe_lost_definitions(restored, schemas.databases))
+        if lost_definitions and (schemas.databases or not self._has_only_other_data()):
+            self._problems += lost_definitions
         if any(string_key(key) in restored.missing for key in _STARTUP_KEYS) and schemas.databases:
             self._problems.append(f"meta keys that TiDB reads at startup are lost. {_IF_NO_START}")
         elif schemas.databases and (restored.missing | restored.doubted).meets(_META):
@@ -155,12 +167,17 @@ class IndexRepair:
         )
         for info in tables:
             if info.problem:
-                self._problems.append(f"table {info.full_name} is not examined: {info.problem}")
+                self._problems.append(f"table {info.full_name}: not examined: {info.problem}")
             elif plan.requested & keys_of_ids(info.physical_ids) and finder.affects(
                 info.database.id, info.physical_ids
             ):
                 table = read_model(info.document, info.full_name)
                 self._add(info, table, finder.examine(info.database.id, table))
+
+    def _has_only_other_data(self) -> bool:
+        """Return whether the backup has data, but none of TiDB's tables."""
+        pairs = self._reader.pairs
+        return next(pairs(*_TABLES), None) is None and next(pairs(b"", b""), None) is not None
 
     def _add(self, info: TableInfo, table: Table, damage: TableDamage) -> None:
         name, notes = quoted(info.database.name, info.name), [*describe_table_damage(table, damage)]
@@ -185,6 +202,16 @@ class IndexRepair:
         statements += rebuild.after
         if statements:
             notes.append("its indexes disagree with its rows")
+        if statements and damage.ranges.absent:
+            # ADMIN CLEANUP INDEX would delete the entries of rows that are still to be restored.
+            notes.append("if other backups have the missing keys, restore them before the repair")
+        # TiDB continues the DDL job, and does not look again at the rows that it has indexed.
+        changing = [i for i in table.index_info or () if i.state != PUBLIC and damage.ranges]
+        notes += (
+            f"index {quoted(each.name.text)} was being added or dropped; if it appears, drop it "
+            "and add it again"
+            for each in changing
+        )
         if damage.has_doubted_counters and table.sequence is None:
             notes.append("its ID counters may be too low")
             statements += sql.raise_counter_statements(table, name)
@@ -194,14 +221,23 @@ class IndexRepair:
                     "rows into a new table before you insert any"
                 )
         if info.full_name in _STARTUP_TABLES and damage.ranges.missing:
-            self._problems.append(f"table {info.full_name} is damaged. {_IF_NO_START}")
+            self._problems.append(f"table {info.full_name}: it is damaged. {_IF_NO_START}")
         if not notes:
             return
         if removed := tuple(each for each in removed if each not in replaced):
             self._removals[len(self._tables)] = _Removal(table, removed, damage.rows.missing)
         queries = (sql.duplicates_query(table, name, i) for i in damage.stale if i.is_unique)
+        is_repeating = table.sequence is not None and damage.has_doubted_counters
         self._tables.append(
-            RepairedTable(info.full_name, tuple(notes), None, tuple(statements), tuple(queries))
+            RepairedTable(
+                info.full_name,
+                tuple(notes),
+                None,
+                tuple(statements),
+                tuple(queries),
+                has_dangling_entries=bool(removed),
+                needs_check=bool(changing) or is_repeating,
+            )
         )
 
     def _removable(self, table: Table, damage: TableDamage) -> tuple[Index, ...]:

@@ -138,6 +138,20 @@ def raise_counter_statements(table: Table, name: str) -> Iterator[str]:
         yield from _raise_option(name, "AUTO_RANDOM_BASE", [low])
 
 
+def printable_statements(statement: str) -> list[str]:
+    """Return statements with the effect of `statement` that have only printable characters.
+
+    Escaping a character for the terminal would change a name or an index's expression.
+    """
+    if statement.isprintable():
+        return [statement]
+    return [
+        f"SET @bkctl_text = _utf8mb4 x'{statement.encode(errors='replace').hex()}'",
+        "PREPARE bkctl_text FROM @bkctl_text",
+        "EXECUTE bkctl_text",
+    ]
+
+
 def _low_bits(expression: str, bits: int) -> str:
     return f"{expression} & {(1 << bits) - 1}"
 

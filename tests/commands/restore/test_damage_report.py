@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
 from pathlib import Path
 from typing import NamedTuple
@@ -51,7 +53,10 @@ class Made(NamedTuple):
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
-    """Between the backups, `orders` is updated, `emptied` is truncated, and `retyped` altered."""
+    """Between the backups, `orders` is updated, `emptied` is truncated, and `retyped` altered.
+
+    `growing` has an index that is being added, and `odd` one with a line break in its name.
+    """
     folder = tmp_path_factory.mktemp("tables")
     store, tidb = opened(folder / "store")
 
@@ -64,6 +69,14 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
     with store:
         tidb.create_database("shop")
         tables = {name: create(name) for name in ("orders", "emptied", "retyped")}
+        growing = index(1, "iv") | {"state": 3}
+        others = {
+            name: tidb.create_table("shop", name, index_info=[each])
+            for name, each in (("growing", growing), ("odd", index(1, "i\nv")))
+        }
+        for table in others.values():
+            tidb.insert(table["id"], 1, b"v", (1,))
+        tidb.put(b"zz", b"not of TiDB")
         old_ts = tidb.mark()
         tidb.put(row_key(tables["orders"]["id"], number(4)), row_v2({2: b"v4", 3: b"later"}))
         tidb.drop_table("shop", "emptied")
@@ -78,7 +91,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
         backup(folder / "store", repository, end_ts=old_ts, name="old")
         backup(folder / "store", repository, end_ts=new_ts, name="new")
     pairs = pairs_in(repository, "old"), pairs_in(repository, "new")
-    return Made(repository, *pairs, tables, tidb.now.databases["shop"]["id"])
+    return Made(repository, *pairs, tables | others, tidb.now.databases["shop"]["id"])
 
 
 def into_cluster(folder: Path, *options: object) -> tuple[Outcome, dict[bytes, bytes]]:
@@ -159,7 +172,7 @@ def test_a_damaged_backup_is_restored_into_a_cluster(made: Made, tmp_path: Path)
 
 
 def test_only_tables_that_still_fit_are_filled(made: Made, tmp_path: Path) -> None:
-    lost = [made.rows(name, 3, 6) for name in made.tables]
+    lost = [made.rows(name, 3, 6) for name in ("orders", "emptied", "retyped")]
     source = (*made.partial(tmp_path, *lost), "--fill-from", made.repository / "old", "--json")
     restored = bkctl("restore", *source, "--partial", "--to", tmp_path / "db")
     assert restored.code == 8, restored.stderr
@@ -190,13 +203,77 @@ def test_lost_meta_keys(made: Made, tmp_path: Path) -> None:
         tmp_path / "b", *source, "--fill-from", made.repository / "old"
     )
     assert outcome.code == 8
-    assert "definitions of database shop may be outdated" in outcome.stderr
+    assert "definitions of database `shop` may be outdated" in outcome.stderr
     assert int(contents[counter]) > int(made.new[counter])
     # The definition from before the TRUNCATE does not come back next to the current one.
     assert (
         within(contents, hash_range(database)).keys()
         == within(made.new, hash_range(database)).keys()
     )
+
+
+def test_the_text_names_the_lost_rows(made: Made, tmp_path: Path) -> None:
+    source = (*made.partial(tmp_path, made.rows("orders", 3, 6)), "--partial")
+    rows = "  lost: rows of `shop`.`orders` WHERE `id` >= 3 AND `id` < 6"
+    assert rows in bkctl("restore", *source, "--to", tmp_path / "db").stdout.splitlines()
+    planned, _ = into_cluster(tmp_path / "a", *source, "--dry-run")
+    assert rows in planned.stdout.splitlines()
+    assert "removes its dangling index keys" in planned.stdout
+    assert "needs no repair" not in planned.stdout
+
+
+def test_an_unfinished_index_of_a_damaged_table_needs_action(made: Made, tmp_path: Path) -> None:
+    source = made.partial(tmp_path, made.rows("growing", 0, 2))
+    outcome, _ = into_cluster(tmp_path, *source, "--partial")
+    assert (outcome.code, "`iv` was being added" in outcome.stdout) == (8, True)
+    assert "needs no repair" not in outcome.stdout
+
+
+def test_statements_are_not_changed_by_escaping_and_obey_redact(made: Made, tmp_path: Path) -> None:
+    odd = made.tables["odd"]["id"]
+    source = (
+        *made.partial(tmp_path, (index_key(odd, 1, b""), index_key(odd, 2, b""))),
+        "--partial",
+    )
+    statement = b"ADMIN RECOVER INDEX `shop`.`odd` `i\nv`".hex()
+    assert f"x'{statement}';" in into_cluster(tmp_path / "a", *source, "--dry-run")[0].stdout
+    for form in ((), ("--json",)):
+        shown = into_cluster(tmp_path / "a", *source, "--dry-run", "--redact", *form)[0].stdout
+        assert "ADMIN RECOVER" in shown
+        assert "shop" not in shown
+
+
+def test_a_configured_skip_damaged_applies_only_to_a_directory(made: Made, tmp_path: Path) -> None:
+    made.copy_with_orders(tmp_path / "damaged").unlink()
+    (tmp_path / "bkctl.toml").write_text("skip_damaged = true\n")
+    source = ("new", "--storage", tmp_path / "damaged", "--config", tmp_path / "bkctl.toml")
+    refused, contents = into_cluster(tmp_path / "a", *source)
+    assert (refused.code, contents) == (5, {})
+    assert bkctl("restore", *source, "--to", tmp_path / "db").code == 8
+
+
+def test_a_filled_restore_finds_its_checkpoint_again(made: Made, tmp_path: Path) -> None:
+    flip_block(made.copy_with_orders(tmp_path / "damaged"), 0)
+    source = ("new", "--storage", tmp_path / "damaged", "--skip-damaged", "--fill-from", "old")
+    first, second = (into_cluster(tmp_path, *source, "--resume")[0].stderr for _ in range(2))
+    (name,) = re.findall(r"restore-[0-9a-f]{16}", first)
+    assert name in second
+
+
+def test_lost_keys_without_tidb_need_no_action(made: Made, tmp_path: Path) -> None:
+    outcome, _ = into_cluster(tmp_path, *made.partial(tmp_path, (b"", b"u")), "--partial")
+    assert (outcome.code, "TiDB" in outcome.stderr) == (0, False)
+
+
+def test_a_table_that_was_never_covered_is_warned_of(made: Made, tmp_path: Path) -> None:
+    orders = made.tables["orders"]["id"]
+    source = made.partial(tmp_path, (table_prefix(orders), table_prefix(orders + 1)))
+    report = tmp_path / "rescued" / "p" / "report.json"
+    document = json.loads(report.read_text())
+    document["uncovered"] = document.pop("lost")
+    report.write_text(json.dumps(document))
+    outcome, _ = into_cluster(tmp_path, *source, "--partial", "--dry-run")
+    assert "the backup never covered keys" in outcome.stderr
 
 
 def test_a_later_backup_is_refused(made: Made, tmp_path: Path) -> None:
