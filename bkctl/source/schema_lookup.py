@@ -84,6 +84,11 @@ def open_store_schemas(
             _check(result)
             for message in dict.fromkeys(result.repairs):
                 context.notify(message)
+            if result.lost:
+                context.notify(
+                    f"some of TiDB's schemas were left out ({result.lost[0].reason}), so a table "
+                    "may not be found by its name; if so, back up all tables"
+                )
             files = sorted(result.files, key=lambda file: file.start_key)
             yield SchemaReader(BackupSnapshot(BackupDir(storage, _NAME), files, cipher).pairs)
 

@@ -96,7 +96,7 @@ class StoreSource:
     ) -> contextlib.AbstractContextManager[SchemaReader]:
         """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does.
 
-        With `may_omit`, keys that turn out to be unreadable are left out without a report.
+        With `may_omit`, keys that turn out to be unreadable are left out with a warning.
         """
         job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
         return open_store_schemas(

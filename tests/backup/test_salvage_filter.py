@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.console import bkctl
 from tests.system.real_tikv.test_lost_primary import sst_files
-from tests.tidb.made import MadeTidb
+from tests.tidb.made import MadeTidb, meta_key
 from tests.tidb.stores import START_TS, opened, pairs_of
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -46,3 +46,19 @@ def test_only_losses_in_the_selected_table_make_the_backup_partial(tmp_path):
     for selection in (("--filter", "shop.logs"), ("--start-key", "shop.logs")):
         damaged = backup(selection[0].strip("-"), *selection)
         assert (damaged.code, bool(damaged.document["lost"])) == (8, True), damaged.stderr
+
+
+def test_a_table_whose_definition_is_omitted_is_not_skipped_silently(tmp_path):
+    store, _ = opened(tmp_path / "store")
+    with store, store.batched():
+        tidb = MadeTidb(store, START_TS)
+        tidb.create_database("shop")
+        tidb.create_table("shop", "orders")
+        logs = tidb.create_table("shop", "logs")["id"]
+        key = meta_key(b"DB:%d" % tidb.now.databases["shop"]["id"], b"Table:%d" % logs)
+        store.must_prewrite_put(key, b"{}", b"primary on another store", tidb.ts + 10)
+        store.set_regions([(2, b"", b"p", 3), (4, b"q", b"", 5)])
+    options = "--db", tmp_path / "store", "--storage", tmp_path / "to", "--filter", "shop.*"
+    done = bkctl("backup", *options, "--skip-damaged", "--allow-gaps", "--jobs", 1)
+    assert done.code == 8, done.stderr
+    assert "some of TiDB's schemas were left out" in done.stderr
