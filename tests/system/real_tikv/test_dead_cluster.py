@@ -68,7 +68,7 @@ def test_locks_fail_the_backup_with_no_resolve_locks(stores, tmp_path):
 def test_the_documented_commands_back_up_a_real_offline_cluster(
     page, section, published, stores, tmp_path
 ):
-    typed = blocks_below(ROOT / page, section)
+    typed = [block for block in blocks_below(ROOT / page, section) if not block.why_not]
     assert typed
     (tmp_path / "mnt").symlink_to(stores[0].parent)
     with Host(tmp_path) as host:
