@@ -40,10 +40,12 @@ class Refusal(Struct, frozen=True):
     error.
 
     `kind` is the error category, one of `bkctl.errors.KINDS`, and `cause` says what is wrong.
+    `hint` is a sentence that follows the advice for a missing quorum.
     """
 
     kind: str
     cause: str
+    hint: str = ""
 
     @property
     def message(self) -> str:
@@ -52,7 +54,9 @@ class Refusal(Struct, frozen=True):
 
     def advising(self, quorum_advice: str) -> str:
         """Return the text for the user, with a command's own advice if a quorum is missing."""
-        return f"{self.cause}; {quorum_advice}" if self.kind == NOT_LEADER else self.cause
+        if self.kind != NOT_LEADER:
+            return self.cause
+        return f"{self.cause}; {quorum_advice}{self.hint and f'. {self.hint}'}"
 
 
 class ClusterRegions(Struct, frozen=True):

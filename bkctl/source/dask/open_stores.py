@@ -30,7 +30,6 @@ from bkctl.errors import (
     UsageError,
     WorkerDiedError,
 )
-from bkctl.regions.check import NOT_LEADER
 from bkctl.source.dask.cluster_file import ClusterStore
 from bkctl.source.dask.locks import RemoteLockDecisions
 from bkctl.source.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
@@ -127,9 +126,7 @@ class RemoteStores(Stores):
         if regions is None or not self.quorum_hint:
             return regions
         refused = {
-            region_id: replace(why, message=f"{why.message}. {self.quorum_hint}")
-            if why.kind == NOT_LEADER
-            else why
+            region_id: replace(why, hint=self.quorum_hint)
             for region_id, why in regions.refused.items()
         }
         return replace(regions, refused=refused)
