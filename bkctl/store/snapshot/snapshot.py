@@ -303,9 +303,12 @@ class StoreSnapshot:
         """Atomically write a file into the snapshot from `pieces`, without encrypting them."""
         with temp_file_errors(self.db_dir):
             new = self.db_dir / f"{name}.new"
-            with new.open("xb") as out:
-                out.writelines(pieces)
-            new.replace(self.db_dir / name)
+            try:
+                with new.open("xb") as out:
+                    out.writelines(pieces)
+                new.replace(self.db_dir / name)
+            finally:  # If `pieces` fails, the caller may write the file in another way.
+                new.unlink(missing_ok=True)
 
     def drop_files(self, files: Iterable[LiveFile]) -> None:
         """Remove SST files from the snapshot's MANIFEST and reload `state`."""

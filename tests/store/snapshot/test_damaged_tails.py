@@ -145,3 +145,15 @@ def test_the_valid_records_of_a_blob_file_are_saved(tmp_path: Path, change: int,
         asked = LostValues(view.db_dir, view.source, ((b"z", b"{"),), (), 20)
         found = [keys for batch in find_lost_values(asked) for keys in batch]
     assert found == [(b"k0019", b"k0019\0")][:lost]
+
+
+def test_a_block_without_room_for_a_placeholder_costs_only_the_rest_of_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, options = make_store(tmp_path, "plain"), SourceOptions(tmp_path)
+    truth = dict(read(options)["write"])
+    with FileReader(path) as reader:
+        flip(path, SstReader(reader, "").properties.data_size // 2)
+    monkeypatch.setattr("bkctl.sst.check.salvage._one_deletion", lambda key, size: b"")
+    lost, unsure = salvaged(options, truth)
+    assert (150 < lost < 250, unsure) == (True, 0)
