@@ -22,6 +22,7 @@ class OpenStore(Protocol):
 
     is_log_ignored: bool
     is_ttl_known: bool
+    warnings: tuple[str, ...]
     ident: StoreIdent
     replica_statuses: tuple[ReplicaStatus, ...]
 

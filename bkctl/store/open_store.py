@@ -160,6 +160,7 @@ class Source:
     - `blob_files`: Titan's blob files.
     - `damage`: what was repaired or is in doubt, if the store was opened in salvage mode.
     - `lost`: the key ranges lost to corruption, if the store was opened in salvage mode.
+    - `warnings`: messages about files that do not keep the store from being read.
     """
 
     place = ""
@@ -207,7 +208,9 @@ class Source:
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
-            check_lost_folder(snapshot, self.open_file, is_cancelled, salvages=options.salvages)
+            self.warnings = check_lost_folder(
+                snapshot, self.open_file, is_cancelled, salvages=options.salvages
+            )
             if options.salvages:
                 listed = snapshot.live_files()
                 self.lost = (

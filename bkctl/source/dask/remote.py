@@ -203,6 +203,7 @@ class RemoteSource:
         self.is_live, self.is_encrypted = facts.is_live, facts.is_encrypted
         self.is_ttl_known, self.is_log_ignored = facts.is_ttl_known, facts.is_log_ignored
         self.written_at = facts.written_at
+        self.warnings = tuple(self.agent.prefix + each for each in facts.warnings)
 
     def follow(self, other: RemoteSource) -> None:
         """Bring this snapshot to the same Raft state as `other`, a snapshot of the same store.

@@ -56,6 +56,7 @@ class RemoteStoreFacts(Struct, frozen=True):
     live_files: tuple[LiveFile, ...]
     blob_files: tuple[BlobFileMeta, ...]
     written_at: float
+    warnings: tuple[str, ...]
 
 
 class WorkerStore:
@@ -166,6 +167,7 @@ class WorkerStore:
             live_files=source.live_files(),
             blob_files=source.blob_files,
             written_at=source.written_at,
+            warnings=source.warnings,
         )
 
     def region_records(self) -> list[tuple[bytes, bytes]]:

@@ -134,6 +134,8 @@ def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
     for source in stores.sources:
+        for warning in source.warnings:
+            notify(warning)
         if scope.is_raw and not source.is_ttl_known:
             notify(
                 f"{source.path}: last_tikv.toml is missing, so it is unknown whether RawKV values "

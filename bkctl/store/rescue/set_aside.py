@@ -3,7 +3,7 @@
 The repair leaves a valid MANIFEST without those files, so nothing else shows that data is missing.
 It also moves the old MANIFESTs there, and the WAL files that it has converted. A file is harmless:
 
-    SST file   if the store has a file of that name and size, if the old MANIFEST had deleted it,
+    SST file   if the store has a file of that name and size, if an old MANIFEST had deleted it,
                or if the store has all of its records
     WAL file   unless it is corrupt before its end, since the repair skips such parts silently
 """
@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, read_blocks
 from bkctl.codec.strings import ByteStrings
@@ -34,6 +35,7 @@ from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.point_lookup import Lookup
 from bkctl.store.scan.table_cache import Tables
 
+WAS_IN_USE = "records that the store was using"
 _LOOKUP_BYTES = 4 << 20
 _DELETIONS = (0x00, 0x07)
 # Each deletion needs its own lookup, so a file with more is not shown to be harmless.
@@ -56,6 +58,14 @@ class SetAside(Struct, frozen=True):
     is_bounded: bool = False
 
 
+class _History(Struct):
+    """The files that the old MANIFESTs list or have ever listed, and whether all are valid."""
+
+    is_whole: bool
+    listed: dict[int, LiveFile] = field(default_factory=dict)
+    known: set[int] = field(default_factory=set)
+
+
 class LostFolder:
     """Compares the files in `lost/` with the store, whose `state` lists the files of `tables`."""
 
@@ -72,19 +82,21 @@ class LostFolder:
 
     def ssts(self) -> Iterator[SetAside]:
         """Yield the SST files that are not shown to be harmless."""
-        paths = numbered(self._folder, r"(\d{6,})\.sst")
-        if not paths:
-            return
-        old = self._old_state()
-        listed = {file.number: file for file in old.live_files} if old else {}
-        live = {file.number: file.size for file in self._state.live_files}
-        for number, path in paths.items():
-            was_deleted = old and number in old.known_numbers and number not in listed
-            size = listed[number].size if number in listed else size_of(path)
-            if was_deleted or live.get(number) == size:
-                continue
-            if found := self._examine(path, listed.get(number), has_old_state=old is not None):
+        for path, listed in self.unexplained():
+            if found := self._examine(path, listed, has_old_state=self._history.is_whole):
                 yield found
+
+    def unexplained(self) -> Iterator[tuple[Path, LiveFile | None]]:
+        """Yield the SST files that the MANIFESTs do not show to be harmless, without reading them.
+
+        With each comes its entry in an old MANIFEST, if the store was using it.
+        """
+        live = {file.number: file.size for file in self._state.live_files}
+        for number, path in numbered(self._folder, r"(\d{6,})\.sst").items():
+            listed = self._history.listed.get(number)
+            was_deleted = listed is None and number in self._history.known
+            if not was_deleted and live.get(number) != (listed.size if listed else size_of(path)):
+                yield path, listed
 
     def logs(self) -> Iterator[SetAside]:
         """Yield the WAL files of which the repair cannot have converted all writes."""
@@ -99,12 +111,25 @@ class LostFolder:
                 if not e.is_cut and e.offset // BLOCK_SIZE < (size_of(path) - 1) // BLOCK_SIZE:
                     yield SetAside(path, f"a corrupt record at offset {e.offset}")
 
-    def _old_state(self) -> ManifestState | None:
-        """Return the state before the last repair, if its MANIFEST is valid."""
-        for path in list(numbered(self._folder, MANIFESTS).values())[-1:]:
-            with contextlib.suppress(*UNREADABLE, SourceError), self._opened(path) as file:
-                state = read_manifest(read_blocks(file.read_at, file.size), path)
-                return state if state.log_history.next_file else None
+    @cached_property
+    def _history(self) -> _History:
+        """What the old MANIFESTs say. Each repair leaves one, and their numbers have no order."""
+        paths = numbered(self._folder, MANIFESTS).values()
+        history = _History(is_whole=bool(paths))
+        for state in map(self._old_state, paths):
+            if state is None:
+                history.is_whole = False
+            else:
+                history.listed |= {file.number: file for file in state.live_files}
+                history.known.update(state.known_numbers)
+        if not history.is_whole:  # The unreadable MANIFEST may have listed any file.
+            history.known.clear()
+        return history
+
+    def _old_state(self, path: Path) -> ManifestState | None:
+        with contextlib.suppress(*UNREADABLE, SourceError), self._opened(path) as file:
+            state = read_manifest(read_blocks(file.read_at, file.size), path)
+            return state if state.log_history.next_file else None
         return None
 
     def _examine(
@@ -115,7 +140,7 @@ class LostFolder:
             facts = survey_sst(path, self._opened, self._check_cancelled)
         except UNREADABLE:
             if listed is not None:
-                return SetAside(path, "records that the store was using", listed, is_bounded=True)
+                return SetAside(path, WAS_IN_USE, listed, is_bounded=True)
             return self._examine_unindexed(path, has_old_state=has_old_state)
         keys = facts.smallest_key, facts.largest_key
         file = listed or LiveFile(

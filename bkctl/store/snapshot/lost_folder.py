@@ -6,8 +6,11 @@ are read. Their keys are uncertain all the same: GC may have removed a newer ver
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -21,8 +24,9 @@ from bkctl.store.snapshot.damaged_files import Tolerant, copy_of
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 
 if TYPE_CHECKING:
+    from bkctl.sst.format.file_reader import FileReader
     from bkctl.store.format.wal_reader import Opener
-    from bkctl.store.rescue.set_aside import SetAside
+    from bkctl.store.rescue.set_aside import LostFolder, SetAside
 
 LOST = "lost"
 _READ_FAMILIES = ("default", "write")
@@ -30,34 +34,79 @@ _READ_FAMILIES = ("default", "write")
 
 def check_lost_folder(
     snapshot: StoreSnapshot, opened: Opener, is_cancelled: Callable[[], bool], *, salvages: bool
-) -> None:
-    """Raise CorruptionError if `lost/` may have data that the store lacks.
+) -> tuple[str, ...]:
+    """Raise CorruptionError if `lost/` may have data that the store lacks; return any warnings.
 
     With `salvages`, add the usable files to the snapshot instead, and record the keys as uncertain.
     `opened` opens a file of the store.
     """
     if not (snapshot.source / LOST).is_dir():
-        return
-    added: list[LiveFile] = []
-    for found in _find(snapshot, opened, is_cancelled):
-        why = f"{found.path}: RocksDB's repair has set this file aside, and it has {found.what}"
+        return ()
+    opened = partial(_open_sparing, snapshot, opened)
+    with _lost_folder(snapshot, opened, is_cancelled) as folder:
+        if snapshot.is_live and not salvages:
+            return _check_running(folder)
+        # WAL files can take gigabytes, which is too much to read on a running store.
+        unsafe = chain(folder.ssts(), () if snapshot.is_live else folder.logs())
         if not salvages:
-            raise CorruptionError(
-                f"{why}; run bkctl doctor, or if this data is no longer needed, move "
-                f"{found.path.parent} out of the store"
-            )
+            for found in unsafe:
+                raise _refusal(found.path, found.what)
+        files = list(unsafe)
+    added: list[LiveFile] = []
+    for found in files:
         file = _copy_into(snapshot, found, opened)
         added += [file] if file else []
         effect = "its valid records are read, but rows" if file else "rows"
-        why += f"; {effect} may be missing, outdated or already deleted"
+        cause = _cause(found.path, found.what)
+        why = f"{cause}; {effect} may be missing, outdated or already deleted"
         snapshot.damage.uncertain.append(UncertainKeys(why, *_affected(found)))
     if added:
         snapshot.add_files(added)
+    return ()
 
 
-def _find(
+def _check_running(folder: LostFolder) -> tuple[str, ...]:
+    """Refuse only a loss that an old MANIFEST proves, and return a warning about other files.
+
+    Their records are not compared: TiKV has overwritten and removed records since the repair.
+    """
+    from bkctl.store.rescue.set_aside import WAS_IN_USE
+
+    files = list(folder.unexplained())
+    for path, listed in files:
+        if listed is not None:
+            raise _refusal(path, WAS_IN_USE)
+    return tuple(
+        f"{path.parent}: RocksDB's repair has set aside SST files such as {path.name}, which may "
+        f"have data that the running TiKV lacks; {_remedy(path)}"
+        for path, _ in files[:1]
+    )
+
+
+def _cause(path: Path, what: str) -> str:
+    return f"{path}: RocksDB's repair has set this file aside, and it has {what}"
+
+
+def _remedy(path: Path) -> str:
+    folder = path.parent
+    return f"run bkctl doctor, or if this data is no longer needed, move {folder} out of the store"
+
+
+def _refusal(path: Path, what: str) -> CorruptionError:
+    return CorruptionError(f"{_cause(path, what)}; {_remedy(path)}")
+
+
+def _open_sparing(snapshot: StoreSnapshot, opened: Opener, path: Path) -> FileReader:
+    """Open a file to read it within the read limit, and without filling TiKV's page cache."""
+    reader = opened(path)
+    reader.read_with(snapshot.reads.pread)
+    return reader
+
+
+@contextmanager
+def _lost_folder(
     snapshot: StoreSnapshot, opened: Opener, is_cancelled: Callable[[], bool]
-) -> list[SetAside]:
+) -> Iterator[LostFolder]:
     # Imported late because they load NumPy.
     from bkctl.store.rescue.set_aside import LostFolder
     from bkctl.store.scan.table_cache import Tables
@@ -68,10 +117,7 @@ def _find(
 
     path = snapshot.source / LOST
     with closing(Tables(snapshot.db_dir)) as tables, reading(path):
-        folder = LostFolder(path, opened, snapshot.state, tables, check_cancelled)
-        found = list(folder.ssts())
-        # WAL files can take gigabytes, which is too much for each backup of a running store.
-        return [*found, *(() if snapshot.is_live else folder.logs())]
+        yield LostFolder(path, opened, snapshot.state, tables, check_cancelled)
 
 
 def _affected(found: SetAside) -> tuple[bytes, bytes]:

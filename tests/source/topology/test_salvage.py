@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import shutil
+from contextlib import ExitStack
 
 import pytest
 
@@ -13,6 +15,8 @@ from tests.cluster.commands import Write
 from tests.source.dask.stores import figures, window_options
 from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.source.topology.test_executor import run
+from tests.store.at_rest import encrypt_store
+from tests.store.snapshot.test_lost_folder import set_aside
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import IS_SOAK, some
@@ -33,11 +37,11 @@ def hosts(tmp_path, monkeypatch):
         yield found
 
 
-def two_corrupt_and_a_lock_and_a_lagging_third(folder):
+def two_corrupt_and_a_lock_and_a_lagging_third(folder, locks=(LOCKED,) * 3):
     """Only the third store has the rows, but it lacks the last entry of the Raft log."""
     newest = Write("write", versioned_key(b"new", 20)[1:], b"P\x0av\x01x")
     logs = [[(6, None), (6, newest)]] * 2 + [[(6, None)]]
-    first, second, _ = stores = make_stores(folder, LOCKED, LOCKED, LOCKED, logs=logs)
+    first, second, _ = stores = make_stores(folder, *locks, logs=logs)
     corrupt(first, "write", KEYS[3])
     corrupt(second, "default", KEYS[3])
     corrupt(second, "write", KEYS[7])
@@ -75,12 +79,25 @@ def a_corrupt_lock(folder):
     return stores, (), 0, ROWS
 
 
+def set_aside_files_and_missing_values(folder):
+    no_value = {("write", versioned_key(b"new", 20)): b"P\x0a"}
+    stores = make_stores(folder, no_value, no_value, no_value)
+    (path,) = sst_files(stores[0] / "db", "write")
+    set_aside(stores[0], path, keeps_manifest=True)
+    return stores, ("--skip-damaged",), 8, ROWS
+
+
 @pytest.mark.parametrize(
     "damage",
     some(
         two_corrupt_and_a_lock_and_a_lagging_third,
         a_lost_primary_key,
-        soak=(a_quorum_that_needs_salvage, no_manifests_and_no_raft_log, a_corrupt_lock),
+        soak=(
+            a_quorum_that_needs_salvage,
+            no_manifests_and_no_raft_log,
+            a_corrupt_lock,
+            set_aside_files_and_missing_values,
+        ),
     ),
 )
 def test_the_hosts_save_as_much_as_local_stores(hosts, tmp_path, damage):
@@ -141,3 +158,31 @@ def test_an_export_lists_the_keys_that_no_host_has(hosts, tmp_path):
     files = (tmp_path / "out").glob("*.csv")
     saved = sum(len(each.read_text().splitlines()) - 1 for each in files)
     assert len(ROWS) - 4 <= saved <= len(ROWS) - 2
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
+def test_hosts_without_wals_are_compared(hosts, tmp_path):
+    stores = unpack("dead3", tmp_path / "real")
+    for path in tmp_path.glob("real/*/db/*.log"):
+        path.unlink()
+    hosts.add(stores)
+    done = run(hosts, "backup", "--storage", "noop://", "--skip-damaged", "--jobs", 1, "--json")
+    assert done.code == 8, done.stderr
+    assert done.document["total_kvs"] > 21_700
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="only for make soak")
+def test_running_encrypted_stores_are_repaired(hosts, tmp_path):
+    stores, _, _, rows = two_corrupt_and_a_lock_and_a_lagging_third(tmp_path, locks=())
+    with ExitStack() as stack:
+        for store in stores:
+            encrypted = encrypt_store(store)
+            fcntl.lockf(stack.enter_context((store / "db" / "LOCK").open("w")), fcntl.LOCK_EX)
+            (store / "last_tikv.toml").write_text(
+                f'[security.encryption.master-key]\ntype = "file"\npath = "{encrypted.key_file}"\n'
+            )
+        hosts.add(stores)
+        options = "--name", "x", "--end-ts", END_TS, "--jobs", 1
+        done = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
+    assert done.code == 0, done.stderr
+    assert dict(pairs_of(tmp_path / "remote", "x")) == rows

@@ -76,3 +76,29 @@ def test_leftovers_are_harmless_unless_a_wal_was_corrupt(tmp_path: Path) -> None
     flip(lost / "000003.log", BLOCK_SIZE // 2)
     with pytest.raises(CorruptionError, match=r"000003\.log: .* a corrupt record"):
         Source(options)
+
+
+def test_a_second_repair_does_not_hide_the_loss_of_the_first(tmp_path: Path) -> None:
+    moved = set_aside(tmp_path, make_store(tmp_path, "plain"), keeps_manifest=True)
+    moved.write_bytes(bytes(moved.stat().st_size))
+    shutil.copy(manifest_of(tmp_path), moved.parent / "MANIFEST-000999")
+    with pytest.raises(CorruptionError, match="records that the store was using"):
+        Source(SourceOptions(tmp_path))
+
+
+@pytest.mark.parametrize("keeps_manifest", [False, True])
+def test_a_running_store_is_refused_only_for_a_proved_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_manifest: bool
+) -> None:
+    moved = set_aside(tmp_path, make_store(tmp_path, "plain"), keeps_manifest=keeps_manifest)
+    monkeypatch.setattr("bkctl.store.snapshot.snapshot.is_open", lambda db_dir: True)
+    with Source(SourceOptions(tmp_path, salvages=True)) as source:
+        assert source.damage.uncertain
+    monkeypatch.delattr("bkctl.store.rescue.set_aside.survey_sst")  # No SST file is read.
+    if keeps_manifest:
+        with pytest.raises(CorruptionError, match="records that the store was using"):
+            Source(SourceOptions(tmp_path))
+    else:
+        with Source(SourceOptions(tmp_path)) as source:
+            (warning,) = source.warnings
+            assert moved.name in warning
