@@ -215,7 +215,6 @@ def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) ->
     request = job.request
     assert request.tables is not None
     _warn_of_damaged_schemas(source, found)
-    # The backup includes the meta keys, so it reports those that are omitted here.
     with source.schemas(found, job.scope.end_ts, may_omit=request.skips_damaged) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
     # Narrow the key range too, so that this is not mistaken for a backup of all keys.

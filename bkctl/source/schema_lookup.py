@@ -7,7 +7,7 @@ into a private temporary directory that is removed after they are read.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
@@ -61,12 +61,13 @@ def open_store_schemas(
     regions: Regions,
     context: RunContext,
     window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END),
+    note_omitted: Callable[[list[UncoveredKeys]], None] = lambda keys: None,
 ) -> Iterator[SchemaReader]:
     """Yield a reader of TiDB's table definitions in the stores, as of the end of `job.scope`.
 
     `window` is the range of TiDB meta keys to read. Raise SourceError if the stores lack part of
     that range, KeyIsLockedError if a transaction has locked a key in it, and CorruptionError if its
-    data is corrupt.
+    data is corrupt. With `job.may_omit`, `note_omitted` receives such keys instead.
     """
     if not context.executor.reaches_local_files:
         raise UsageError(
@@ -85,6 +86,7 @@ def open_store_schemas(
             for message in dict.fromkeys(result.repairs):
                 context.notify(message)
             if result.lost:
+                note_omitted(result.lost)
                 context.notify(
                     f"some of TiDB's schemas were left out ({result.lost[0].reason}), so a table "
                     "may not be found by its name; if so, back up all tables"

@@ -27,6 +27,7 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
+    from bkctl.repository.backupmeta.key_set import UncoveredKeys
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -43,6 +44,7 @@ class StoreSource:
     def __init__(self, request: SourceRequest, context: RunContext, *, is_renewed: bool) -> None:
         self.request, self.context, self._is_renewed = request, context, is_renewed
         self.start_time = time.time()
+        self._omitted: list[UncoveredKeys] = []
         self._opened = RenewableStores(
             partial(open_request, request, context.executor, context.is_cancelled, context.notify)
         )
@@ -96,11 +98,16 @@ class StoreSource:
     ) -> contextlib.AbstractContextManager[SchemaReader]:
         """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does.
 
-        With `may_omit`, keys that turn out to be unreadable are left out with a warning.
+        With `may_omit`, keys that turn out to be unreadable are left out. The plan then lists them
+        as lost, even if they can be read by then, because tables were selected without them.
         """
         job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
         return open_store_schemas(
-            replace(job, may_omit=may_omit), found.regions, self.context, window
+            replace(job, may_omit=may_omit),
+            found.regions,
+            self.context,
+            window,
+            self._omitted.extend,
         )
 
     def plan(self, job: Reading, found: CheckedPlan) -> ReadPlan:
@@ -108,7 +115,7 @@ class StoreSource:
         if self._is_renewed:
             require_gc_held(job, self.stores, is_claimed=False)
         found, lost = find_corruption_losses(job, found)
-        return plan_reads(job, found, self.context.executor.find_changes, lost)
+        return plan_reads(job, found, self.context.executor.find_changes, (*lost, *self._omitted))
 
 
 @contextlib.contextmanager

@@ -156,7 +156,7 @@ class _Pool:
     def close(self) -> None:
         self._queue.clear()
         if worker := sys.modules.get("bkctl.source.worker.main"):
-            worker.close_opened()
+            worker._opened.close()
         # The next command's tables may have the same ids.
         if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
             slices._opened = slices._OpenedChain()

@@ -157,11 +157,6 @@ _ending: list[JobRun] = []
 """Jobs whose scans are finished but whose files are still being saved."""
 
 
-def close_opened() -> None:
-    """Close this process's store snapshots and storage, before a snapshot is removed."""
-    _opened.close()
-
-
 class _Scanned(Struct, frozen=True):
     """A scanned range and its files, which may still be uploading."""
 
