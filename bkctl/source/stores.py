@@ -22,7 +22,6 @@ from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.replan import build_plan_input, plan_and_check
 from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
-from bkctl.source.schema_lookup import open_store_schemas
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
@@ -101,6 +100,9 @@ class StoreSource:
         With `may_omit`, keys that turn out to be unreadable are left out. The plan then lists them
         as lost, even if they can be read by then, because tables were selected without them.
         """
+        # Imported late, because it loads NumPy.
+        from bkctl.source.schema_lookup import open_store_schemas
+
         job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
         return open_store_schemas(
             replace(job, may_omit=may_omit),

@@ -30,7 +30,6 @@ from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
-from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.ui.terminal import log
@@ -46,7 +45,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.model.request import WindowReader
+    from bkctl.source.model.request import SourceRequest, WindowReader
     from bkctl.source.plan.build_plan import CheckedPlan
     from bkctl.source.stores import StoreSource
     from bkctl.source.topology.executor import RemoteCluster
@@ -164,6 +163,8 @@ def ranges(
 
     with naming_region_map(choice):
         if opening:
+            from bkctl.source.model.request import SourceRequest
+
             request = SourceRequest(
                 source=opening[0],
                 others=tuple(opening[1:]),

@@ -147,7 +147,7 @@ def _format_range(keys: KeyRange) -> str:
     )
     size = max(_MIN_FORMATTED_BYTES, shared + 8)
     start, end = (
-        each.hex().upper() if len(each) <= size + 1 else f"{each[:size].hex().upper()}…"
+        each.hex().upper() if len(each) <= size + 1 else each[:size].hex().upper() + "…"
         for each in ends
     )
     return f"[{start}, {end})"

@@ -11,7 +11,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from bkctl.errors import AccessError, CorruptionError, StorageError
-from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.open_store import Source
 
@@ -38,6 +37,8 @@ def _lost_records(path: Path, source: Source) -> str:
     Return a phrase for the error message, such as "records newer than any in the store". Return ""
     if no such data is found, or if the file cannot be read.
     """
+    from bkctl.sst.read.reader import SstReader  # Imported late, because it loads NumPy.
+
     trailers: list[int] = []
     try:
         with source.open_file(path) as file:

@@ -29,7 +29,6 @@ from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.gc_passed import has_accepted_gc
 from bkctl.store.datadir.store_ident import API_V1
-from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import TablePart, table_prefix
 
@@ -142,6 +141,9 @@ def _search(source: OpenStore) -> Iterator[int]:
 
 
 def _safe_point_in(handle: bytes, row: bytes, name_column: int, value_column: int) -> int | None:
+    # Imported late, because it loads NumPy.
+    from bkctl.tidb.row.decode import text_in_handle, text_in_row
+
     if (text_in_row(row, name_column) or text_in_handle(handle)) != _NAME:
         return None
     return parse_time((text_in_row(row, value_column) or b"").decode("utf-8", "replace"))
