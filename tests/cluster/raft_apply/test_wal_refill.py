@@ -31,6 +31,9 @@ class FullLog(DictLog):
     def store_value(self, key: object) -> None:
         return None
 
+    def is_compacted(self, region_id: int, index: int) -> bool:
+        return False
+
     def region_ids(self) -> list[int]:
         return sorted(self.regions)
 

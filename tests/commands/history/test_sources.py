@@ -115,4 +115,4 @@ def test_stores_are_read_on_their_hosts_although_one_is_lost(
             found += history.changed(KEYS[5], KEYS[9])
             found += history.changed(KEYS[9], b"")
     assert found == [KeyHistory(key, ROWS[key], [Version(40, 30, None)]) for key in KEYS[::2]]
-    assert "continuing without this store" in capsys.readouterr().err
+    assert "warning: TiKV 127.0.0.1:20160: " in capsys.readouterr().err

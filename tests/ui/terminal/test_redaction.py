@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import bkctl
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.keys import describe_key, with_names
 
@@ -44,6 +45,11 @@ def filled(part: ast.expr) -> str:
 )
 def test_no_message_reveals_a_key(message: str) -> None:
     assert KEY.hex() not in redaction.text(message)
+
+
+@pytest.mark.parametrize("key", [KEY, KEY * 50])
+def test_a_range_reveals_no_key(key: bytes) -> None:
+    assert redaction.text(str(KeySet((KeyRange(b"0" + key, b"1" + key),)))) == "[?, ?)"
 
 
 @pytest.mark.parametrize(
