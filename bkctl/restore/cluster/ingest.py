@@ -59,7 +59,7 @@ class Loader(Struct, frozen=True):
                         unsplit = unsplit or self._part(path, sst, family)
                         self.importer.put(region, unsplit, deadline)
                         return
-                    part = path.with_suffix(".part")
+                    part = path.with_name(f"{path.name}.cut")
                     with _cut(reader, name, part, key, end) as cut:
                         self.importer.put(region, self._part(part, cut, family), deadline)
                 except RegionRefusedError as e:
