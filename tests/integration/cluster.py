@@ -82,7 +82,7 @@ class Cluster:
     def sql(self) -> Session:
         return Session(self._ports["tidb"])
 
-    def start(self, *, tidb: bool = True) -> None:
+    def start(self, *, tidb: bool = True, replicated: bool = True) -> None:
         """Start the servers that are not running, and wait until they answer."""
         self.start_pd()
         for name in self.store_names:
@@ -90,7 +90,8 @@ class Cluster:
                 self._spawn(name, "tikv-server", self._tikv_config(name))
         for name in self.store_names:
             self.wait_for(name, lambda name=name: _get(self._second_ports[name], "/status") == b"")
-        self.wait_for("all replicas of all Regions", self._is_replicated)
+        if replicated:
+            self.wait_for("all replicas of all Regions", self._is_replicated)
         if tidb and "tidb" not in self._processes:
             self._spawn("tidb", "tidb-server", self._tidb_config())
         if tidb:

@@ -86,7 +86,7 @@ def test_a_cluster_replaces_the_store_that_the_doctor_says_to_remove(release, tm
         removal = doctor(cluster, 5)["remove_store"]
         assert (removal["path"], removal["needs_new_store"]) == (str(cluster.stores[1]), True)
         cluster.replace_store("tikv2", "tikv4")
-        cluster.start()
+        cluster.start(replicated=False)  # The damaged store's replicas stay until its removal.
         assert "Success" in run_printed(cluster, removal["command"])
         cluster.wait_for(
             "the store's removal",
