@@ -15,6 +15,7 @@ import boto3
 import pytest
 from azure.core.credentials import AzureNamedKeyCredential
 from azure.storage.blob import ContainerClient
+from botocore.config import Config
 from typing_extensions import Self
 
 from tests.storage.servers import free_port, gcs_server, running, s3_server
@@ -75,6 +76,8 @@ def minio_server() -> Iterator[str]:
             region_name="us-east-1",
             aws_access_key_id=MINIO_USER,
             aws_secret_access_key=MINIO_SECRET,
+            # MinIO listens before it is initialized, and answers 503 until then.
+            config=Config(retries={"mode": "standard", "total_max_attempts": 12}),
         )
         client.create_bucket(Bucket="bucket")
         yield endpoint
