@@ -27,6 +27,7 @@ from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.all_versions import AllVersionsTask
 from bkctl.source.worker.file_rotation import RangeFiles
 from bkctl.source.worker.messages import BackupTask, Omitted, RangeOutput
+from bkctl.source.worker.summaries import RangeSummary, StoredRangeTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
@@ -89,7 +90,7 @@ class Ranges:
         self.newest_ts = 0
         """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
-        """The encoded segments of the last range processed, or empty if they are unknown."""
+        """The last range's encoded segments or its summary, or empty if it has neither."""
         self.omitted: Omitted | None = None
         """The keys of the last range whose values cannot be read, if the task omits such keys."""
 
@@ -117,6 +118,9 @@ class Ranges:
         Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
         task, brange = self._task, self._ranges[place]
+        if isinstance(task, StoredRangeTask):
+            self.content = task.summarize(brange, database, advance)
+            return []
         if task.is_raw:
             written = task.write_raw(self._numbers[place], brange, database, saver, advance)
             if written is not None:
@@ -170,7 +174,7 @@ class Ranges:
         if sieve is not None:
             self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
             # The state of the files would let a later backup take the omitted keys for unchanged.
-            self.content = b""
+            self.content = self.content if isinstance(files, RangeSummary) else b""
         if decided is not None:
             decided.extend(locks)
         return pending
@@ -213,7 +217,10 @@ class Ranges:
             elif scans_all_keys:
                 segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
                 self._note_segments(brange, segments)
-            return files.finish()
+            pending = files.finish()
+            if isinstance(files, RangeSummary):
+                self.content = files.summary()
+            return pending
         except BaseException as e:
             files.abandon()
             if isinstance(e, LowSpaceError):
