@@ -14,9 +14,10 @@ from msgspec import structs
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.process.events import DoneRange
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report

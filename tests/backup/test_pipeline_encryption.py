@@ -10,9 +10,11 @@ import pytest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import KEY_SIZES, Cipher
 from bkctl.errors import UsageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verification, Verifier
+from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.format.footer import is_magic

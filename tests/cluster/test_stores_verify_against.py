@@ -13,7 +13,8 @@ from bkctl.codec.memcomparable import encode
 from bkctl.maintain.compare.comparison_plan import Against, place_segment
 from bkctl.maintain.compare.segments import ComparedRange
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verification, Verifier
+from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
 from bkctl.storage.url import parse_storage

@@ -7,40 +7,30 @@ cannot be completed (the storage fails, a worker dies) is an error and never cou
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
-from msgspec.structs import replace
-
-from bkctl.errors import BkctlError, CorruptionError, UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.file import Finding, group_files_by_range
 from bkctl.maintain.check.log_backup import LogChecker
-from bkctl.maintain.check.metadata import Description, check_metadata
+from bkctl.maintain.check.metadata import check_metadata
 from bkctl.maintain.compare.chain_plan import Chain, read_chain
-from bkctl.maintain.compare.comparison_plan import Against as Against
 from bkctl.maintain.compare.comparison_plan import (
-    Comparable,
-    avoid_damage,
-    check_stores,
-    not_compared_message,
-    plan_comparison,
-    source_request,
+    Against,
 )
-from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
-from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
+from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.messages import CheckJob, CompareJob, JobResult, VerifyJob
-from bkctl.maintain.verify.remote import RemoteComparisons
+from bkctl.maintain.verify.local_workers import LocalWorkers
+from bkctl.maintain.verify.messages import CheckJob, JobResult
+from bkctl.maintain.verify.result import PartRead, Verification
+from bkctl.maintain.verify.store_comparison import StoreComparison
 from bkctl.maintain.verify.subset import Subset
-from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.events import Listener
-from bkctl.process.pool import WorkerPool
-from bkctl.repository.backup_dir.directory import BackupDir, list_backups
+from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.chain_coverage import ChainSoFar
@@ -52,120 +42,18 @@ from bkctl.repository.catalog.listing import (
     root_name,
 )
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.log.backup import find_log
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.source.dispatch.local_executor import LocalExecutor
-from bkctl.source.model.context import RunContext
-from bkctl.source.plan.assigned_plan import describe_repairs
-from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.datadir.store_ident import has_plain_keys
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from bkctl.cluster.stores import Stores
     from bkctl.codec.cipher import Cipher
 
 _SHOWN_FILES = 5
-
-
-class PartRead(Struct, frozen=True):
-    """Records that only a subset of a backup's files was verified.
-
-    `part` describes the subset, such as `2/7`, and `files` counts the files that were read.
-    """
-
-    part: str
-    files: int
-
-
-class Verification(Struct, frozen=True):
-    """The result of verifying one backup.
-
-    - `checked_bytes`: the stored bytes that were read.
-    - `damages`: the corruption found.
-    - `errors`: messages about checks that could not be completed.
-    - `differences`: the keys that differ from a store; None if no store was compared.
-    - `holes`: messages about key ranges for which the backup chain is broken.
-    - `uncovered`: the keys that the backup chain never covered.
-    - `part_read`: set if only a subset of the files was read.
-    - `notices`: informational messages.
-    - `damaged_keys`: the key ranges of the corrupt or missing SST files.
-    - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
-    - `lost`, `uncertain`: the key ranges that make the backup partial.
-    - `log_range`: the times that a br log backup covers.
-    """
-
-    name: str
-    level: Level
-    files: int
-    checked_bytes: int
-    damages: tuple[Finding, ...]
-    errors: tuple[str, ...]
-    seconds: float
-    differences: Differences | None = None
-    holes: tuple[str, ...] = ()
-    uncovered: KeySet = NO_KEYS
-    part_read: PartRead | None = None
-    notices: tuple[str, ...] = ()
-    damaged_keys: KeySet = NO_KEYS
-    damaged_tables: tuple[str, ...] = ()
-    log_range: LogRange | None = None
-    lost: tuple[UncoveredKeys, ...] = ()
-    uncertain: tuple[UncoveredKeys, ...] = ()
-
-    @property
-    def status(self) -> str:
-        """The outcome: `damaged`, `differs` (from the store), `failed` (not finished) or `ok`."""
-        if self.damages:
-            return "damaged"
-        if self.differences is not None and self.differences.total:
-            return "differs"
-        return "failed" if self.errors else "ok"
-
-    def to_json_dict(self) -> dict[str, object]:
-        """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""
-        document: dict[str, object] = {
-            "name": self.name,
-            "level": self.level.value,
-            "status": self.status,
-            "files": self.files,
-            "checked_bytes": self.checked_bytes,
-            "damages": [
-                {"file": damage.file, "offset": damage.offset, "what": damage.what}
-                for damage in self.damages
-            ],
-            "seconds": self.seconds,
-        }
-        if self.log_range is not None:
-            document |= {"start_ts": self.log_range.start_ts, "end_ts": self.log_range.end_ts}
-        if self.damaged_tables:
-            document["damaged_tables"] = list(self.damaged_tables)
-        if self.part_read is not None:
-            document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
-        if self.notices:
-            document["notices"] = list(self.notices)
-        if self.holes:
-            document["holes"] = list(self.holes)
-        if self.uncovered:
-            document["uncovered"] = [
-                {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
-                for keys in self.uncovered.ranges
-            ]
-        if self.errors:
-            document["errors"] = list(self.errors)
-        if self.differences is not None:
-            document["differences"] = self.differences.to_json_dict()
-        return document
-
-
-def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
-    """Return the result for a backup whose verification failed with `error`."""
-    return Verification(name, level, 0, 0, (), (str(error),), 0.0)
 
 
 class Verifier:
@@ -199,9 +87,8 @@ class Verifier:
         self._counted: dict[str, BackupSummary] = {}
         self._spec = storage
         self._level = level
-        self._jobs = jobs
         self._storage = open_storage(storage)
-        self._pool = WorkerPool(run_verify_job)
+        self._workers = LocalWorkers(jobs)
 
     def __enter__(self) -> Self:
         return self
@@ -213,9 +100,9 @@ class Verifier:
         traceback: TracebackType | None,
     ) -> None:
         if error is None:
-            self._pool.close()
+            self._workers.pool.close()
         else:
-            self._pool.terminate()
+            self._workers.pool.terminate()
         self._storage.close()
 
     def newest(self, store_id: int | None = None) -> str:
@@ -292,12 +179,13 @@ class Verifier:
             jobs = self._check_jobs(name, meta)
             if self._subset is not None:
                 part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
-            results += self._run(jobs, meta, listener)
+            results += self._workers.run(jobs, meta, listener)
             if against is not None:
-                differences, compared = self._compare(
-                    backup_dir, description, meta, against, listener
-                )
-                results += compared
+                compared = StoreComparison(
+                    self._spec, self._workers, against, listener, self._cipher, self._notify
+                ).run(backup_dir, description, meta, *self._chain(name, meta, against))
+                differences = compared.differences
+                results += compared.results
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
         damages += missing
@@ -420,74 +308,6 @@ class Verifier:
             for number, files in enumerate(pairs)
         ]
 
-    def _compare(
-        self,
-        backup_dir: BackupDir,
-        description: Description,
-        meta: BackupMeta,
-        against: Against,
-        listener: Listener,
-    ) -> tuple[Differences, list[JobResult]]:
-        chain, why_alone = self._chain(backup_dir.name, meta, against)
-
-        def compare(source: StoreSource) -> list[JobResult]:
-            assignment, stores = check_stores(source, meta), source.stores
-            parts = plan_comparison(stores, against, backup_dir, meta, description, chain)
-            if assignment is not None:
-                for message in describe_repairs(assignment):
-                    self._notify(message)
-                parts = avoid_damage(parts, assignment)
-            return self._compare_parts(parts, stores, backup_dir, meta, against, listener)
-
-        # Only the stores are opened by a local executor; the verifier's own workers read them.
-        executor = against.remote or LocalExecutor(self._pool, self._jobs)
-        context = RunContext(executor, listener, lambda: False, self._notify)
-        # A comparison stores nothing, so the source may repeat all of it if a host is lost.
-        with opened_stores(source_request(against, meta, self._jobs), context, compare) as results:
-            found = add_up(Count(result.differing, result.differences) for result in results)
-        if chain is None:
-            return replace(found, alone=why_alone), results
-        counted = [result.causes for result in results]
-        return add_up_chain(found, counted, chain.is_collected), results
-
-    def _compare_parts(
-        self,
-        parts: Iterable[Comparable],
-        stores: Stores,
-        backup_dir: BackupDir,
-        meta: BackupMeta,
-        against: Against,
-        listener: Listener,
-    ) -> list[JobResult]:
-        jobs: list[CompareJob] = []
-        store_indexes: list[int] = []
-        not_compared: list[JobResult] = []
-        for part in parts:
-            if part.trouble:
-                not_compared.append(JobResult(error=not_compared_message(part)))
-                continue
-            source = stores.sources[part.number]
-            store_indexes.append(part.number)
-            jobs.append(
-                CompareJob(
-                    len(jobs),
-                    self._spec,
-                    backup_dir.name,
-                    source.db_dir,
-                    source.path,
-                    part.snapshot,
-                    part.segment,
-                    self._cipher,
-                )
-            )
-        reads = StoreReads(stores.sources, jobs, store_indexes, _has_plain_keys(meta))
-        if against.remote is None:
-            # A worker keeps one store open, so run the jobs store by store.
-            by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
-            return self._run(by_store, meta, listener, reads) + not_compared
-        hosts = RemoteComparisons(against.remote, stores.sources, store_indexes)
-        return VerifyRun(hosts, jobs, _has_plain_keys(meta), listener, reads).run() + not_compared
-
     def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
         """Load the backup chain of an incremental backup, in order to compare it with a store.
 
@@ -503,18 +323,6 @@ class Verifier:
         except (CorruptionError, UsageError) as e:
             return None, str(e)
 
-    def _run(
-        self,
-        jobs: Sequence[VerifyJob],
-        meta: BackupMeta,
-        listener: Listener,
-        reads: StoreReads | None = None,
-    ) -> list[JobResult]:
-        if not jobs:
-            return []
-        self._pool.adjust_with(max(1, min(self._jobs, len(jobs))))
-        return VerifyRun(self._pool, jobs, _has_plain_keys(meta), listener, reads).run()
-
 
 def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
     if not names:
@@ -524,7 +332,3 @@ def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
         "these files are not part of the backup and were ignored: "
         f"{', '.join(names[:_SHOWN_FILES])}{more}",
     )
-
-
-def _has_plain_keys(meta: BackupMeta) -> bool:
-    return has_plain_keys(meta.is_raw_kv, meta.api_version)

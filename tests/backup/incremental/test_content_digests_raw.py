@@ -13,8 +13,9 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report

@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from bkctl.codec.cipher import Cipher
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verification, Verifier
+from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

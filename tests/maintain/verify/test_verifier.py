@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError, UsageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verification, Verifier
+from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage

@@ -20,9 +20,11 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import UsageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verification, Verifier
+from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap

@@ -14,8 +14,9 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
+from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Against, Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.restore.directory.run import restore

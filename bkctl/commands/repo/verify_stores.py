@@ -1,0 +1,147 @@
+"""Turn the options of `bkctl verify --against` into the stores to compare backups with."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+import typer
+from msgspec import Struct, structs
+
+from bkctl.commands.framework import declare as options
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.options.region_map import region_map_loader
+from bkctl.commands.options.store import SourceAccess
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl import security
+    from bkctl.maintain.compare.comparison_plan import Against
+    from bkctl.source.model.request import RegionMapLoader
+    from bkctl.source.topology.executor import RemoteCluster
+    from bkctl.storage.url import StorageSpec
+    from bkctl.store.open_store import SourceOptions
+
+AGAINST_CLUSTER = "(the topology)"
+
+
+class ComparedStores(Struct, frozen=True):
+    """The stores to compare with, if any, their TiUP cluster, and the name of their Region map."""
+
+    against: Against | None
+    remote: RemoteCluster | None
+    region_map: str
+
+    @contextlib.contextmanager
+    def reached(self, spec: StorageSpec) -> Iterator[Against | None]:
+        """Yield the stores, with workers on their hosts that can read the repository `spec`."""
+        with contextlib.ExitStack() as stack:
+            against = self.against
+            if self.remote is not None:
+                executor = stack.enter_context(remote_workers(self.remote, spec))
+                against = against and structs.replace(against, remote=executor)
+            yield against
+
+
+def compared_stores(
+    ctx: typer.Context,
+    *,
+    against: list[str] | None,
+    hosts: TopologyOptions,
+    access: SourceAccess,
+    region_map: str | None,
+    pd: str | None,
+    tls: TlsOptions,
+    gc_safe_point: int | None,
+    jobs: int | None,
+) -> ComparedStores:
+    """Return the stores that the options name. Raise UsageError if the options conflict."""
+    remote = _remote_cluster(ctx, hosts, against, jobs, access, pd, tls)
+    if remote is not None:
+        pd, tls = pd_of_topology(remote, pd, tls)
+        region_map = region_map or "store"
+    openings = access.openings(against if remote is None else remote.paths, name="--against")
+    secured = tls.make()
+    load = region_map_loader(region_map or "store", pd=pd, tls=secured)
+    safe_point = partial(_safe_point, gc_safe_point, pd, secured)
+    stores = _against(openings, region_map, load, access.allow_minority, safe_point)
+    return ComparedStores(stores, remote, region_map or "")
+
+
+def _remote_cluster(
+    ctx: typer.Context,
+    hosts: TopologyOptions,
+    against: list[str] | None,
+    jobs: int | None,
+    access: SourceAccess,
+    pd: str | None,
+    tls: TlsOptions,
+) -> RemoteCluster | None:
+    """Return the TiUP cluster to compare backups with, or None if the stores are local or absent.
+
+    A topology in the configuration file or the environment is usually meant for `bkctl backup`. It
+    therefore applies only if --against is specified without a directory.
+    """
+    if against and len(against) == 1 and against[0].endswith((".yaml", ".yml")):
+        hosts, against = structs.replace(hosts, topology=against[0]), None
+    elif against == [AGAINST_CLUSTER]:
+        options.required("--topology", hosts.topology)
+        against = None
+    elif value_origin(ctx, "topology"):
+        return None
+    return hosts.cluster(
+        jobs,
+        access.work_dir,
+        pd,
+        tls,
+        against=against,
+        wal_dir=access.wal_dir,
+        raft_dir=access.raft_dir,
+    )
+
+
+def _against(
+    openings: list[SourceOptions],
+    region_map: str | None,
+    load: RegionMapLoader,
+    allow_minority: bool,
+    safe_point: Callable[[], int | None],
+) -> Against | None:
+    from bkctl.maintain.compare.comparison_plan import Against
+
+    if not openings:
+        return None
+    first, *others = openings
+    if others and region_map not in (None, "store"):
+        raise UsageError(
+            "when several stores are read, Regions must come from the stores' own records; "
+            "specify --region-map store, or remove --region-map"
+        )
+    return Against(
+        first,
+        None if region_map is None else load,
+        tuple(others),
+        chooses=region_map == "store",
+        allow_minority=allow_minority,
+        safe_point=safe_point,
+    )
+
+
+def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> int | None:
+    """Return the GC safe point from --gc-safe-point or PD, or None if it is unknown."""
+    if given is not None or pd is None:
+        return given
+    from bkctl.regions.safe_point import fetch_gc_safe_point
+
+    try:
+        return fetch_gc_safe_point(pd, tls)
+    except UsageError as e:
+        options.notify(
+            f"cannot get the GC safe point from PD: {e}. Check --pd, or specify --gc-safe-point "
+            "instead"
+        )
+        return None

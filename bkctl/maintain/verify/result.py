@@ -1,0 +1,107 @@
+"""Define the result of verifying one backup."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from bkctl.errors import BkctlError
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.compare.difference_counts import Differences
+from bkctl.maintain.verify.level import Level
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
+from bkctl.repository.catalog.log_backup import LogRange
+
+
+class PartRead(Struct, frozen=True):
+    """Records that only a subset of a backup's files was verified.
+
+    `part` describes the subset, such as `2/7`, and `files` counts the files that were read.
+    """
+
+    part: str
+    files: int
+
+
+class Verification(Struct, frozen=True):
+    """The result of verifying one backup.
+
+    - `checked_bytes`: the stored bytes that were read.
+    - `damages`: the corruption found.
+    - `errors`: messages about checks that could not be completed.
+    - `differences`: the keys that differ from a store; None if no store was compared.
+    - `holes`: messages about key ranges for which the backup chain is broken.
+    - `uncovered`: the keys that the backup chain never covered.
+    - `part_read`: set if only a subset of the files was read.
+    - `notices`: informational messages.
+    - `damaged_keys`: the key ranges of the corrupt or missing SST files.
+    - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
+    - `lost`, `uncertain`: the key ranges that make the backup partial.
+    - `log_range`: the times that a br log backup covers.
+    """
+
+    name: str
+    level: Level
+    files: int
+    checked_bytes: int
+    damages: tuple[Finding, ...]
+    errors: tuple[str, ...]
+    seconds: float
+    differences: Differences | None = None
+    holes: tuple[str, ...] = ()
+    uncovered: KeySet = NO_KEYS
+    part_read: PartRead | None = None
+    notices: tuple[str, ...] = ()
+    damaged_keys: KeySet = NO_KEYS
+    damaged_tables: tuple[str, ...] = ()
+    log_range: LogRange | None = None
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+
+    @property
+    def status(self) -> str:
+        """The outcome: `damaged`, `differs` (from the store), `failed` (not finished) or `ok`."""
+        if self.damages:
+            return "damaged"
+        if self.differences is not None and self.differences.total:
+            return "differs"
+        return "failed" if self.errors else "ok"
+
+    def to_json_dict(self) -> dict[str, object]:
+        """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""
+        document: dict[str, object] = {
+            "name": self.name,
+            "level": self.level.value,
+            "status": self.status,
+            "files": self.files,
+            "checked_bytes": self.checked_bytes,
+            "damages": [
+                {"file": damage.file, "offset": damage.offset, "what": damage.what}
+                for damage in self.damages
+            ],
+            "seconds": self.seconds,
+        }
+        if self.log_range is not None:
+            document |= {"start_ts": self.log_range.start_ts, "end_ts": self.log_range.end_ts}
+        if self.damaged_tables:
+            document["damaged_tables"] = list(self.damaged_tables)
+        if self.part_read is not None:
+            document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
+        if self.notices:
+            document["notices"] = list(self.notices)
+        if self.holes:
+            document["holes"] = list(self.holes)
+        if self.uncovered:
+            document["uncovered"] = [
+                {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
+                for keys in self.uncovered.ranges
+            ]
+        if self.errors:
+            document["errors"] = list(self.errors)
+        if self.differences is not None:
+            document["differences"] = self.differences.to_json_dict()
+        return document
+
+
+def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
+    """Return the result for a backup whose verification failed with `error`."""
+    return Verification(name, level, 0, 0, (), (str(error),), 0.0)

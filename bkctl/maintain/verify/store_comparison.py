@@ -1,0 +1,133 @@
+"""Compare a backup with stores: open them, plan the comparison, and run it on the workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.maintain.check.metadata import Description
+from bkctl.maintain.compare.chain_plan import Chain
+from bkctl.maintain.compare.comparison_plan import (
+    Against,
+    Comparable,
+    avoid_damage,
+    check_stores,
+    not_compared_message,
+    plan_comparison,
+    source_request,
+)
+from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
+from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
+from bkctl.maintain.verify.local_workers import LocalWorkers, has_plain_keys_in
+from bkctl.maintain.verify.messages import CompareJob, JobResult
+from bkctl.maintain.verify.remote import RemoteComparisons
+from bkctl.process.events import Listener
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.source.model.context import RunContext
+from bkctl.source.plan.assigned_plan import describe_repairs
+from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.storage.url import StorageSpec
+
+if TYPE_CHECKING:
+    from bkctl.cluster.stores import Stores
+    from bkctl.codec.cipher import Cipher
+
+
+class Compared(Struct, frozen=True):
+    """The keys that differ from the stores, and the result of each job."""
+
+    differences: Differences
+    results: list[JobResult]
+
+
+class StoreComparison:
+    """Compares backups in the repository `spec` with the stores that `against` specifies."""
+
+    def __init__(
+        self,
+        spec: StorageSpec,
+        workers: LocalWorkers,
+        against: Against,
+        listener: Listener,
+        cipher: Cipher | None,
+        notify: Callable[[str], None],
+    ) -> None:
+        self._spec, self._workers, self._against = spec, workers, against
+        self._listener, self._cipher, self._notify = listener, cipher, notify
+
+    def run(
+        self,
+        backup_dir: BackupDir,
+        description: Description,
+        meta: BackupMeta,
+        chain: Chain | None,
+        why_alone: str,
+    ) -> Compared:
+        """Compare a backup with the stores, together with its `chain` if it has one.
+
+        `why_alone` says why an incremental backup has none. Errors from opening a store propagate.
+        """
+        against, workers = self._against, self._workers
+
+        def compare(source: StoreSource) -> list[JobResult]:
+            assignment, stores = check_stores(source, meta), source.stores
+            parts = plan_comparison(stores, against, backup_dir, meta, description, chain)
+            if assignment is not None:
+                for message in describe_repairs(assignment):
+                    self._notify(message)
+                parts = avoid_damage(parts, assignment)
+            return self._compare_parts(parts, stores, backup_dir, meta)
+
+        # Only the stores are opened by a local executor; the verifier's own workers read them.
+        executor = against.remote or LocalExecutor(workers.pool, workers.jobs)
+        context = RunContext(executor, self._listener, lambda: False, self._notify)
+        request = source_request(against, meta, workers.jobs)
+        # A comparison stores nothing, so the source may repeat all of it if a host is lost.
+        with opened_stores(request, context, compare) as results:
+            found = add_up(Count(result.differing, result.differences) for result in results)
+        if chain is None:
+            return Compared(replace(found, alone=why_alone), results)
+        counted = [result.causes for result in results]
+        return Compared(add_up_chain(found, counted, chain.is_collected), results)
+
+    def _compare_parts(
+        self,
+        parts: Iterable[Comparable],
+        stores: Stores,
+        backup_dir: BackupDir,
+        meta: BackupMeta,
+    ) -> list[JobResult]:
+        remote, listener = self._against.remote, self._listener
+        jobs: list[CompareJob] = []
+        store_indexes: list[int] = []
+        not_compared: list[JobResult] = []
+        for part in parts:
+            if part.trouble:
+                not_compared.append(JobResult(error=not_compared_message(part)))
+                continue
+            source = stores.sources[part.number]
+            store_indexes.append(part.number)
+            jobs.append(
+                CompareJob(
+                    len(jobs),
+                    self._spec,
+                    backup_dir.name,
+                    source.db_dir,
+                    source.path,
+                    part.snapshot,
+                    part.segment,
+                    self._cipher,
+                )
+            )
+        reads = StoreReads(stores.sources, jobs, store_indexes, has_plain_keys_in(meta))
+        if remote is None:
+            # A worker keeps one store open, so run the jobs store by store.
+            by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
+            return self._workers.run(by_store, meta, listener, reads) + not_compared
+        hosts = RemoteComparisons(remote, stores.sources, store_indexes)
+        return VerifyRun(hosts, jobs, has_plain_keys_in(meta), listener, reads).run() + not_compared

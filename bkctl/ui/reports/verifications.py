@@ -1,0 +1,141 @@
+"""Show the result of a verification as text, as JSON, and as failures for hooks and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.keys import describe_key, with_names
+from bkctl.ui.terminal.output import Page
+from bkctl.ui.terminal.redaction import key_in_hex
+
+if TYPE_CHECKING:
+    from bkctl.maintain.compare.difference_counts import Since
+    from bkctl.maintain.verify.result import Verification
+
+_MAX_SHOWN = 50
+
+
+def verification_document(found: Verification) -> dict[str, object]:
+    """Return the JSON object of a verification, with the rows of the loaded tables."""
+    ranges = {
+        "damaged_ranges": list(map(known_tables().document, found.damaged_keys.ranges)),
+        "lost": range_documents(found.lost),
+        "uncertain": range_documents(found.uncertain),
+    }
+    return found.to_json_dict() | {name: each for name, each in ranges.items() if each}
+
+
+def failures(found: Verification) -> Iterator[Failure]:
+    """Yield the findings and errors of a verification, for hooks and metrics."""
+    yield from (Failure("corruption", f"{found.name}: {damage}") for damage in found.damages)
+    yield from (Failure("other", f"{found.name}: {error}") for error in found.errors)
+    if found.status == "differs" and found.differences is not None:
+        count = found.differences.total
+        yield Failure("other", f"{found.name}: {count:,} keys differ from the store")
+
+
+def print_verification(page: Page, found: Verification) -> None:
+    """Print the verdict of a verification, and then each kind of finding."""
+    _print_verdict(page, found)
+    _print_damage(page, found)
+    _print_remarks(page, found)
+    _print_differences(page, found)
+
+
+def _print_verdict(page: Page, found: Verification) -> None:
+    verdict = {
+        "ok": "valid" if found.part_read is None else "valid in the subset that was read",
+        "damaged": format_count(len(found.damages), "problem") + " found",
+        "differs": "valid, but differs from the store",
+        "failed": "not verified",
+    }[found.status]
+    if found.lost or found.uncertain:
+        verdict += "; the backup is partial"
+    read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""
+    if (part := found.part_read) is not None:
+        read = f", {format_count(part.files)} of them read (--subset {part.part}){read}"
+    page.line(
+        f"{page.bold(found.name)}: {verdict} (level {found.level.value}, "
+        f"{format_count(found.files, 'file')}{read}, {format_duration(found.seconds)})"
+    )
+
+
+def _print_damage(page: Page, found: Verification) -> None:
+    for damage in found.damages[:_MAX_SHOWN]:
+        page.line(f"  {with_names(str(damage))}")
+    _print_rest(page, len(found.damages) - _MAX_SHOWN)
+    for table in found.damaged_tables[:_MAX_SHOWN]:
+        page.line(f"  affected table: {table}")
+    _print_rest(page, len(found.damaged_tables) - _MAX_SHOWN)
+    for line in row_lines(found.damaged_keys.ranges, known_tables()):
+        page.line(f"  in a damaged file's key range: {line}")
+    for line in damage_lines(found.lost, found.uncertain):
+        page.line(f"  {line}")
+
+
+def _print_remarks(page: Page, found: Verification) -> None:
+    for error in found.errors[:_MAX_SHOWN]:
+        page.line(f"  error: {with_names(str(error))}")
+    _print_rest(page, len(found.errors) - _MAX_SHOWN)
+    for notice in found.notices:
+        page.line(f"  notice: {notice}")
+    for hole in found.holes if found.status != "damaged" else ():
+        page.line(f"  gap: {with_names(str(hole))}")
+    if found.uncovered:
+        keys = with_names(str(found.uncovered))
+        page.line(f"  the backup never covered keys {keys}")
+
+
+def _print_differences(page: Page, found: Verification) -> None:
+    differences = found.differences
+    if differences is None:
+        return
+    count = format_count(differences.total, "key")
+    page.line(f"  {count} differ{'s' if differences.total == 1 else ''} from the store")
+    for difference in differences.first:
+        key_description = describe_key(difference.raw_key, "(empty)")
+        why = difference.cause.phrase if difference.cause is not None else ""
+        what = f"{difference.what}: {why}" if why else difference.what
+        page.line(f"    {key_in_hex(difference.raw_key)} ({key_description}): {what}")
+    for cause, total in (differences.causes or {}).items():
+        page.line(f"  {total:,} of them: {cause.phrase or 'the cause is unknown'}")
+    for line in _describe_later_changes(differences.since):
+        page.line(f"  {line}")
+    if differences.alone:
+        page.line(
+            f"  this incremental backup was compared without its base backups: {differences.alone}"
+        )
+
+
+def _describe_later_changes(since: Since) -> Iterator[str]:
+    """Yield messages about keys that `bkctl verify --against` could not compare with the TiKV
+    store.
+
+    There is one message, with the number of keys, for each cause: the keys were changed after the
+    backup, were deleted from the store, or have expired.
+    """
+    if since.changed:
+        have = "has" if since.changed == 1 else "have"
+        yield (
+            f"{format_count(since.changed, 'key')} {have} changed since the backup, and the store "
+            "no longer has the old values to compare"
+        )
+    if since.gone:
+        are = "is" if since.gone == 1 else "are"
+        yield (
+            f"{format_count(since.gone, 'key')} {are} gone from the store: deleted either after "
+            "the backup, or before it with the delete record garbage-collected before any backup "
+            "saw it"
+        )
+    if since.expired:
+        have = "has" if since.expired == 1 else "have"
+        yield f"{format_count(since.expired, 'key')} {have} expired since the backup"
+
+
+def _print_rest(page: Page, more: int) -> None:
+    if more > 0:
+        page.line(f"  and {more:,} more (see --json)")
