@@ -20,6 +20,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.maintain.check.metadata import Description
+from bkctl.maintain.compare.backup_scope import backup_scope
 from bkctl.maintain.compare.chain_plan import Chain, ChainPlan
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.mvcc.format.lock_summary import LocksByKey
@@ -162,6 +163,7 @@ def plan_comparison(
     """
     report = description.report
     plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
+    scope = backup_scope(backup_dir, meta, report)
     for families in _family_groups(meta):
         windows = list(_windows(backup_dir, meta, families[0]))
         planned = _planned(stores, against, windows, report, plain)
@@ -178,12 +180,19 @@ def plan_comparison(
         parts = _single_backup_segments(segments, snapshot, report)
         if chain is not None:
             parts = itertools.chain(_chain_segments(chain, planned, families, snapshot), parts)
-        for segment, own in parts:
+        for segment, own in _in_scope(parts, scope):
             if stores.regions is None:
                 yield Comparable(segment, 0, own)
                 continue
             for part, number, problem in place_segment(segment, stores.regions, plain):
                 yield Comparable(part, number, own, problem)
+
+
+def _in_scope(parts: _Parts, scope: KeySet) -> _Parts:
+    """Yield the subranges of `parts` that are in the backup's `scope`."""
+    for segment, snapshot in parts:
+        for keys in scope.within(KeyRange(segment.start_key, segment.end_key)).ranges:
+            yield replace(segment, start_key=keys.start_key, end_key=keys.end_key), snapshot
 
 
 def _chain_segments(
