@@ -25,6 +25,7 @@ from bkctl.export.model.rows_by_id import RowsById
 from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
+from bkctl.mvcc.entries.entry_values import merge_values
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
@@ -180,7 +181,7 @@ class RowFiles:
 
     def _write_by_id(self, table_id: int, entries: EntrySegment, values: ByteStrings) -> None:
         """Write rows of a table that has no schema, or record the fields that it still lacks."""
-        raw_keys, stored = decode_raw_keys(entries.keys), _merge_values(entries, values)
+        raw_keys, stored = decode_raw_keys(entries.keys), merge_values(entries, values)
         table = self._tables.by_id.get(table_id)
         known = frozenset[int]() if table is None else table.fields
         rows = RowsById(raw_keys, stored, known)
@@ -200,7 +201,7 @@ class RowFiles:
     def _write_entries(
         self, table: ExportedTable, entries: EntrySegment, values: ByteStrings
     ) -> None:
-        raw_keys, stored = decode_raw_keys(entries.keys), _merge_values(entries, values)
+        raw_keys, stored = decode_raw_keys(entries.keys), merge_values(entries, values)
         if table is self._tables.pairs:
             commit_ts = decode_timestamps(entries.keys)
             if self._tables.has_schemas and (is_schema := are_schemas(raw_keys)).any():
@@ -362,25 +363,6 @@ def export_raw(
         if isinstance(e, LowSpaceError):
             files.discard()
         raise
-
-
-def _merge_values(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
-    """Return the value of each write CF record in `entries`, in order.
-
-    A short value is inlined in its record. The other values are stored in the default CF, and are
-    taken from `long_values`.
-    """
-    short = entries.short_values
-    if not len(long_values):
-        return short
-    if len(long_values) == len(entries):
-        return long_values
-    short = short.compact()
-    data = np.concatenate((short.data, long_values.data))
-    starts, lengths = short.starts.copy(), short.lengths.copy()
-    starts[entries.is_long] = long_values.starts + len(short.data)
-    lengths[entries.is_long] = long_values.lengths
-    return ByteStrings(data, starts, lengths)
 
 
 def _row_name(table: ExportedTable, raw_key: bytes) -> str:

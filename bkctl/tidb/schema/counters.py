@@ -50,7 +50,7 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
             result["sequence_round"] = max(counters.get(SEQUENCE_ROUND, ()), default=0)
     elif document.get("view") is None and (has_row_ids or flags):
         result["auto_inc_id"] = _next_value(counters.get(ROW_ID, ()), is_unsigned)
-        if _has_separate_counters(document):
+        if has_separate_counters(document):
             result["auto_inc_id_extra"] = result["auto_inc_id"]
             result["auto_inc_id"] = _next_value(counters.get(INCREMENT_ID, ()), is_unsigned)
     if document.get("auto_random_bits"):
@@ -63,7 +63,7 @@ def stored_counters(document: Mapping[str, object]) -> dict[bytes, int]:
     fields = {ROW_ID: "auto_inc_id", RANDOM_ID: "auto_rand_id"}
     if document.get("sequence") is not None:
         fields = {SEQUENCE_VALUE: "auto_inc_id"}
-    elif _has_separate_counters(document):
+    elif has_separate_counters(document):
         fields |= {ROW_ID: "auto_inc_id_extra", INCREMENT_ID: "auto_inc_id"}
     values = {kind: document.get(name) for kind, name in fields.items()}
     return {
@@ -86,7 +86,7 @@ def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], s
     result, stored = dict(document), document.get("auto_inc_id")
     if not isinstance(stored, int) or stored >= 0 or document.get("sequence") is not None:
         return result, ""
-    if _has_separate_counters(document):
+    if has_separate_counters(document):
         return result, f"AUTO_INCREMENT={decode_next_value(stored, is_unsigned=True)}"
     return result | {"auto_inc_id_extra": stored}, ""
 
@@ -116,7 +116,8 @@ def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
     return value - (1 << 64) if value > MAX_SIGNED else value
 
 
-def _has_separate_counters(document: Mapping[str, object]) -> bool:
+def has_separate_counters(document: Mapping[str, object]) -> bool:
+    """Return whether AUTO_ID_CACHE=1 gives AUTO_INCREMENT another counter than the row IDs."""
     version = document.get("version")
     is_recent = isinstance(version, int) and version >= _SEPARATE_VERSION
     return is_recent and document.get("auto_id_cache") == 1

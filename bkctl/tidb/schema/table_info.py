@@ -99,6 +99,7 @@ class Index(Struct, frozen=True):
     is_primary: bool = False
     is_invisible: bool = False
     is_global: bool = False
+    mv_index: bool = False
     global_index_version: int = 0
     condition_expr_string: str = ""
     vector_index: object = None

@@ -1,0 +1,1 @@
+"""Check TiDB's rows against their schemas, indexes and ID counters, without a cluster."""

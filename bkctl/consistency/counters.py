@@ -1,0 +1,57 @@
+"""Determine which ID counters a table has, and which part of a row each one allocates.
+
+TiDB stores the end of a batch of IDs before it uses any of them, and raises the counter before it
+commits a row with a greater ID of the user's. At any timestamp, a counter is therefore ahead of
+all rows. Shard bits and negative values are not allocated from a counter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
+from bkctl.tidb.schema.table_info import UNSIGNED, Table
+from bkctl.tidb.values.decode_column import INTEGER_TYPES
+
+AUTO_INCREMENT, AUTO_RANDOM, ROW_ID = "AUTO_INCREMENT", "AUTO_RANDOM", "_tidb_rowid"
+HANDLE = 0
+"""The `column_id` of the hidden row ID."""
+
+
+class Counter(Struct, frozen=True, array_like=True):
+    """A counter whose next value must exceed the bits `mask` of a column in every row."""
+
+    name: str
+    column_id: int
+    mask: int
+    next_value: int
+
+    def is_behind(self, highest: int) -> bool:
+        """Return whether a row has reached the counter. An exhausted one allocates nothing."""
+        return highest >= self.next_value and self.next_value not in (MAX_SIGNED, MAX_UNSIGNED)
+
+
+def counters_of(table: Table, *, has_separate: bool) -> list[Counter]:
+    """Return the counters of a table whose definition has their next values.
+
+    With `has_separate`, AUTO_INCREMENT does not share the counter of the row IDs.
+    """
+    # 0 means that br recorded no value.
+    return [each for each in _counters(table, has_separate) if each.next_value > 0]
+
+
+def _counters(table: Table, has_separate: bool) -> Iterator[Counter]:
+    column = table.auto_increment_column
+    if column is not None and column.type.kind in INTEGER_TYPES:
+        yield Counter(AUTO_INCREMENT, column.id, MAX_UNSIGNED, table.auto_inc_id)
+    if not table.is_clustered:
+        shard_bits = max(table.max_shard_row_id_bits, table.shard_row_id_bits)
+        next_value = table.auto_inc_id_extra if has_separate else table.auto_inc_id
+        yield Counter(ROW_ID, HANDLE, MAX_SIGNED >> shard_bits, next_value)
+    if table.auto_random_bits:
+        column = table.primary_columns[0]
+        sign_bits = 0 if column.has(UNSIGNED) else 1
+        bits = (table.auto_random_range_bits or 64) - table.auto_random_bits - sign_bits
+        yield Counter(AUTO_RANDOM, column.id, (1 << max(bits, 0)) - 1, table.auto_rand_id)

@@ -1,0 +1,128 @@
+"""Define the result of checking rows against indexes."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from msgspec import Struct
+
+NO_SCHEMAS = "there are no TiDB schemas"
+DAMAGED_SCHEMAS = "some of TiDB's schemas are missing or uncertain"
+
+
+class Fault(str, Enum):
+    """What is wrong with one row or index entry."""
+
+    MISSING_ENTRY = "missing_entry"
+    MISSING_ROW = "missing_row"
+    WRONG_ENTRY = "wrong_entry"
+    EXTRA_ENTRY = "extra_entry"
+    UNDECODABLE = "undecodable"
+
+
+class Skip(str, Enum):
+    """Why a table, an index or the values of an index were not compared."""
+
+    NOT_COVERED = "not_covered"
+    INCOMPLETE = "incomplete"
+    UNKNOWN_SCHEMA = "unknown_schema"
+    UNFINISHED_DDL = "unfinished_ddl"
+    UNDECODABLE = "undecodable"
+    MULTI_VALUED = "multi_valued"
+    PARTIAL = "partial"
+    COLUMNAR = "columnar"
+    VIRTUAL_COLUMN = "virtual_column"
+    UNKNOWN_DEFAULT = "unknown_default"
+    SORT_KEY = "sort_key"
+
+    @property
+    def is_of_values(self) -> bool:
+        """Whether the index was compared nevertheless, except for the values of some columns."""
+        return self in (Skip.VIRTUAL_COLUMN, Skip.UNKNOWN_DEFAULT, Skip.SORT_KEY)
+
+
+class Place(Struct, frozen=True, gc=False):
+    """A table, with the partition and the index if only those are meant."""
+
+    database: str
+    table: str
+    partition: str = ""
+    index: str = ""
+
+
+class Example(Struct, frozen=True):
+    """One faulty row or index entry, by its raw user keys. A key is empty if there is none."""
+
+    fault: Fault
+    row_key: bytes = b""
+    entry_key: bytes = b""
+    reason: str = ""
+
+
+class IndexFinding(Struct, frozen=True):
+    """An index that does not match the rows.
+
+    - `unmatched_rows`, `unmatched_entries`: the rows without their entry and the entries without
+      their row, or None if they were not counted. They are estimates unless `is_exact`.
+    """
+
+    place: Place
+    rows: int
+    entries: int
+    unmatched_rows: int | None = None
+    unmatched_entries: int | None = None
+    is_exact: bool = False
+    examples: tuple[Example, ...] = ()
+
+
+class DecodeFinding(Struct, frozen=True):
+    """Rows, or the entries of `place.index`, that do not decode by the schema."""
+
+    place: Place
+    examples: tuple[Example, ...]
+
+
+class CounterFinding(Struct, frozen=True):
+    """An ID counter that would allocate values that rows may already have.
+
+    `counter` is `AUTO_INCREMENT`, `AUTO_RANDOM` or `_tidb_rowid`. The values have no shard bits.
+    """
+
+    place: Place
+    counter: str
+    next_value: int
+    highest: int
+
+
+class Skipped(Struct, frozen=True, gc=False):
+    """Something that was not compared; `columns` are set if only their values were not."""
+
+    place: Place
+    reason: Skip
+    columns: tuple[str, ...] = ()
+
+
+class RowReport(Struct, frozen=True):
+    """The findings, and how much was checked.
+
+    - `obstacle`: why nothing was checked, or "".
+    - `errors`: why some key ranges could not be read.
+    - `unconfirmed`: differences that a lagging replica may explain, and that are no findings.
+    """
+
+    tables: int = 0
+    indexes: int = 0
+    rows: int = 0
+    entries: int = 0
+    mismatches: tuple[IndexFinding, ...] = ()
+    undecodable: tuple[DecodeFinding, ...] = ()
+    counters: tuple[CounterFinding, ...] = ()
+    skipped: tuple[Skipped, ...] = ()
+    unconfirmed: tuple[Place, ...] = ()
+    obstacle: str = ""
+    errors: tuple[str, ...] = ()
+
+    @property
+    def findings(self) -> int:
+        """The number of findings of all kinds."""
+        return len(self.mismatches) + len(self.undecodable) + len(self.counters)

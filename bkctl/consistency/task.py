@@ -1,0 +1,35 @@
+"""Define the workers' task for the passes of the check."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.source.worker.summaries import SummaryTask
+
+if TYPE_CHECKING:
+    from bkctl.consistency.messages import PartId
+    from bkctl.regions.plan import BackupRange
+    from bkctl.source.worker.messages import RangeOutput
+    from bkctl.source.worker.uploader import Saver
+
+
+class RowCheckTask(SummaryTask, frozen=True):
+    """Sums up all tables in the file `tables`, or examines some indexes.
+
+    - `sketched`: the indexes to return sketches of.
+    - `listed`: the indexes whose rows and entries to list, each with their shortened targets.
+    """
+
+    tables: Path = Path()
+    sketched: tuple[PartId, ...] = ()
+    listed: tuple[tuple[PartId, tuple[int, ...]], ...] = ()
+
+    def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput:
+        from bkctl.consistency.passes import Listing, Sketching, Summing
+        from bkctl.consistency.tables import load_tables
+
+        tables = load_tables(self.tables)
+        if self.listed:
+            return Listing(tables, dict(self.listed))
+        return Sketching(tables, self.sketched) if self.sketched else Summing(tables)
