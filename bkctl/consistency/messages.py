@@ -15,7 +15,7 @@ PartId = tuple[int, int]
 
 
 class Tally(Struct, array_like=True, gc=False):
-    """The numbers of rows and entries, and the sum of their fingerprints; entries are subtracted."""
+    """The numbers of rows and entries, and the rows' fingerprints minus the entries'."""
 
     rows: int = 0
     entries: int = 0

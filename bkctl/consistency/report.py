@@ -35,11 +35,6 @@ class Skip(str, Enum):
     UNKNOWN_DEFAULT = "unknown_default"
     SORT_KEY = "sort_key"
 
-    @property
-    def is_of_values(self) -> bool:
-        """Whether the index was compared nevertheless, except for the values of some columns."""
-        return self in (Skip.VIRTUAL_COLUMN, Skip.UNKNOWN_DEFAULT, Skip.SORT_KEY)
-
 
 class Place(Struct, frozen=True, gc=False):
     """A table, with the partition and the index if only those are meant."""
@@ -107,7 +102,6 @@ class RowReport(Struct, frozen=True):
 
     - `obstacle`: why nothing was checked, or "".
     - `errors`: why some key ranges could not be read.
-    - `unconfirmed`: differences that a lagging replica may explain, and that are no findings.
     """
 
     tables: int = 0
@@ -118,7 +112,6 @@ class RowReport(Struct, frozen=True):
     undecodable: tuple[DecodeFinding, ...] = ()
     counters: tuple[CounterFinding, ...] = ()
     skipped: tuple[Skipped, ...] = ()
-    unconfirmed: tuple[Place, ...] = ()
     obstacle: str = ""
     errors: tuple[str, ...] = ()
 

@@ -27,7 +27,8 @@ _SPARE_BITS = np.uint64(16)
 
 def shortened(hashes: U64) -> I64:
     """Return the part of each hash that a sketch keeps."""
-    return (hashes >> _SPARE_BITS).view(np.int64)
+    kept: I64 = (hashes >> _SPARE_BITS).view(np.int64)
+    return kept
 
 
 class Remainder(Struct, frozen=True):

@@ -106,7 +106,8 @@ def trailing_spaces(values: ByteStrings) -> I64:
         rows = rows[values.data[values.starts[rows] + lengths[rows] - 1] == _SPACE]
         lengths[rows] -= 1
         rows = rows[lengths[rows] > 0]
-    return values.lengths - lengths
+    spaces: I64 = values.lengths - lengths
+    return spaces
 
 
 def prefixes(column: Column, values: ByteStrings, length: int) -> ByteStrings:

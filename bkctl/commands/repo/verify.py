@@ -31,6 +31,8 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from bkctl.codec.cipher import Cipher
     from bkctl.maintain.compare.comparison_plan import Against
     from bkctl.maintain.verify.result import Verification
@@ -49,6 +51,8 @@ Verifies the newest backup, the named backups, or all backups (--all).
 --level sha256  also the SHA-256 of every file (the default)
 --level deep    also every block and record: checksums, order, ranges,
                 timestamps, counts, crc64xor, and default CF values
+--level rows    also TiDB's rows against their schemas, indexes and ID
+                counters; an incremental backup with its chain
 
 With --against, the backup is also compared with a store as of the backup's timestamps. Add
 --region-map to also detect keys in ranges for which the backup has no file. Without their
@@ -86,8 +90,8 @@ Example:
 
 \b
 Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
-failed; 2 no such backup, or invalid option; 5 a backup is corrupt or differs
-from the store; 129/130/143 interrupted.
+failed; 2 no such backup, or invalid option; 5 a backup is corrupt, is
+inconsistent or differs from the store; 129/130/143 interrupted.
 """
 _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
@@ -106,7 +110,10 @@ LevelOption = Annotated[
     Level,
     options.option(
         "--level",
-        help="How thoroughly to check backup files: by size, by SHA-256, or every record (deep).",
+        help=(
+            "How thoroughly to check backup files: by size, by SHA-256, every record (deep), or "
+            "also rows against indexes."
+        ),
     ),
 ]
 All = Annotated[bool, typer.Option("--all", help="Verify every complete backup.")]
@@ -202,7 +209,7 @@ def verify(
     cipher = encryption.cipher()
     open_verifier = partial(
         Verifier,
-        level=level,
+        level=Level.DEEP if level is Level.ROWS else level,
         jobs=bounded_jobs(jobs),
         cipher=cipher,
         allow_gaps=allow_gaps,
@@ -213,7 +220,7 @@ def verify(
     )
     is_asked = bool(names or every or is_against)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
-    run = _Run(level, stores, cipher, progress, jobs, is_json=output.json)
+    run = _Run(level, stores, cipher, progress, jobs, access.work_dir, is_json=output.json)
     if has_backups:
         spec = backups.spec(cipher)
         with open_verifier(spec) as verifier, stores.reached(spec) as reached:
@@ -235,11 +242,13 @@ class _Run:
         cipher: Cipher | None,
         progress: options.ProgressMode,
         jobs: int | None,
+        work_dir: Path | None,
         *,
         is_json: bool,
     ) -> None:
         self._level, self._stores, self._cipher = level, stores, cipher
         self._progress, self._jobs, self._is_json = progress, jobs, is_json
+        self._work_dir = work_dir
         self._found: list[Verification] = []
         self._documents: list[dict[str, object]] = []
 
@@ -257,7 +266,7 @@ class _Run:
                 if len(names) == 1:
                     raise
                 found = failed_verification(name, self._level, e)
-            self.add(self._with_tables(found, spec))
+            self.add(self._with_tables(self._with_rows(found, spec), spec))
 
     def add(self, found: Verification) -> None:
         """Keep a verification for the outcome, and print it unless the output is JSON."""
@@ -281,6 +290,16 @@ class _Run:
         from bkctl.ui.progress.listeners import make_listener
 
         return with_job_count_notice(make_listener(self._progress.value), self._jobs)
+
+    def _with_rows(self, found: Verification, spec: StorageSpec) -> Verification:
+        if self._level is not Level.ROWS:
+            return found
+        from bkctl.commands.repo.verify_rows import with_row_check
+
+        started, jobs = time.monotonic(), bounded_jobs(self._jobs)
+        found = with_row_check(found, spec, self._cipher, self._listener(), jobs, self._work_dir)
+        seconds = round(found.seconds + time.monotonic() - started, 3)
+        return structs.replace(found, level=Level.ROWS, seconds=seconds)
 
     def _with_tables(self, found: Verification, spec: StorageSpec) -> Verification:
         """Load the backup's table names if the output needs them, and add the damaged tables."""
@@ -351,6 +370,8 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
         subset = parse_subset(text, time.time())
     except UsageError as e:
         raise UsageError(f"--subset: {e}") from None
+    if level is Level.ROWS:
+        raise UsageError("--level rows reads all files; remove --subset")
     if level is Level.SIZE or is_against:
         reason = "--against compares all keys" if is_against else "--level size reads no file"
         raise UsageError(f"{reason}, so --subset does not apply; remove --subset")
@@ -359,6 +380,6 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
 
 def _exit_code(found: list[Verification]) -> int:
     states = {verification.status for verification in found}
-    if states & {"damaged", "differs"}:
+    if states & {"damaged", "inconsistent", "differs"}:
         return 5
     return 1 if "failed" in states else 0

@@ -11,3 +11,4 @@ class Level(str, Enum):
     SIZE = "size"
     SHA256 = "sha256"
     DEEP = "deep"
+    ROWS = "rows"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.consistency.report import RowReport
 from bkctl.errors import BkctlError
 from bkctl.maintain.check.file import Finding
 from bkctl.maintain.compare.difference_counts import Differences
@@ -36,6 +37,7 @@ class Verification(Struct, frozen=True):
     - `damaged_keys`: the key ranges of the corrupt or missing SST files.
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
     - `lost`, `uncertain`: the key ranges that make the backup partial.
+    - `rows`: the check of rows against indexes, if it was made.
     - `log_range`: the times that a br log backup covers.
     """
 
@@ -56,14 +58,17 @@ class Verification(Struct, frozen=True):
     log_range: LogRange | None = None
     lost: tuple[UncoveredKeys, ...] = ()
     uncertain: tuple[UncoveredKeys, ...] = ()
+    rows: RowReport | None = None
 
     @property
     def status(self) -> str:
-        """The outcome: `damaged`, `differs` (from the store), `failed` (not finished) or `ok`."""
+        """The outcome: `damaged`, `differs`, `inconsistent` (rows), `failed` or `ok`."""
         if self.damages:
             return "damaged"
         if self.differences is not None and self.differences.total:
             return "differs"
+        if self.rows is not None and self.rows.findings:
+            return "inconsistent"
         return "failed" if self.errors else "ok"
 
     def to_json_dict(self) -> dict[str, object]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
+from bkctl.ui.reports.row_checks import row_check_document, row_check_lines
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import describe_key, with_names
 from bkctl.ui.terminal.output import Page
@@ -21,10 +22,11 @@ _MAX_SHOWN = 50
 
 def verification_document(found: Verification) -> dict[str, object]:
     """Return the JSON object of a verification, with the rows of the loaded tables."""
-    ranges = {
+    ranges: dict[str, object] = {
         "damaged_ranges": list(map(known_tables().document, found.damaged_keys.ranges)),
         "lost": range_documents(found.lost),
         "uncertain": range_documents(found.uncertain),
+        "row_check": found.rows and row_check_document(found.rows),
     }
     return found.to_json_dict() | {name: each for name, each in ranges.items() if each}
 
@@ -33,6 +35,9 @@ def failures(found: Verification) -> Iterator[Failure]:
     """Yield the findings and errors of a verification, for hooks and metrics."""
     yield from (Failure("corruption", f"{found.name}: {damage}") for damage in found.damages)
     yield from (Failure("other", f"{found.name}: {error}") for error in found.errors)
+    if found.rows is not None and found.rows.findings:
+        findings = format_count(found.rows.findings, "finding")
+        yield Failure("other", f"{found.name}: {findings} in rows, indexes or ID counters")
     if found.status == "differs" and found.differences is not None:
         count = found.differences.total
         yield Failure("other", f"{found.name}: {count:,} keys differ from the store")
@@ -44,6 +49,8 @@ def print_verification(page: Page, found: Verification) -> None:
     _print_damage(page, found)
     _print_remarks(page, found)
     _print_differences(page, found)
+    for line in () if found.rows is None else row_check_lines(found.rows):
+        page.line(f"  {line}")
 
 
 def _print_verdict(page: Page, found: Verification) -> None:
@@ -51,6 +58,7 @@ def _print_verdict(page: Page, found: Verification) -> None:
         "ok": "valid" if found.part_read is None else "valid in the subset that was read",
         "damaged": format_count(len(found.damages), "problem") + " found",
         "differs": "valid, but differs from the store",
+        "inconsistent": "the files are valid, but the data is inconsistent",
         "failed": "not verified",
     }[found.status]
     if found.lost or found.uncertain:

@@ -1,0 +1,42 @@
+"""Add the check of rows and indexes to a verification, for `bkctl verify --level rows`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.consistency.backups import check_chain
+from bkctl.errors import DamagedBackupError, StorageError, UsageError
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.model.context import RunContext
+from bkctl.storage.url import open_storage
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.maintain.verify.result import Verification
+    from bkctl.process.events import Listener
+    from bkctl.storage.url import StorageSpec
+
+
+def with_row_check(
+    found: Verification,
+    spec: StorageSpec,
+    cipher: Cipher | None,
+    listener: Listener,
+    jobs: int,
+    work_dir: Path | None,
+) -> Verification:
+    """Check the rows of a verified backup's chain, unless its files are corrupt or unread."""
+    if found.damages or found.errors:
+        return found
+    try:
+        with open_storage(spec) as storage, backup_workers(jobs) as executor:
+            reader = open_chain(storage, found.name, cipher=cipher)
+            context = RunContext(executor, listener, lambda: False)
+            report = check_chain(spec, reader, context, jobs, work_dir)
+    except (DamagedBackupError, StorageError, UsageError) as e:
+        return replace(found, errors=(f"cannot check the rows: {e}",))
+    return replace(found, rows=report, errors=report.errors)

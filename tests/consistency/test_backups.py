@@ -1,0 +1,95 @@
+"""`verify --level rows` finds seeded faults in backups whose checksums are valid."""
+
+import json
+import random
+import struct
+
+import pytest
+
+from bkctl.tidb.tablecodec import TablePart
+from tests.support.br.archives import BrArchive, schema
+from tests.support.console import bkctl
+from tests.support.handmade_backups import put
+from tests.support.soak import rounds
+from tests.tidb import made
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+TABLE, ROWS = 100, 200
+FAULTS = ("missing_entry", "missing_row", "wrong_entry", "extra_entry")
+
+
+def row_key(handle):
+    return made.row_key(TABLE, made.number(handle))
+
+
+def entry_key(value, handle):
+    return made.index_key(TABLE, 1, b"\3" + made.number(value) + b"\3" + made.number(handle))
+
+
+def intact(chance):
+    values = {handle: chance.randrange(-(10**9), 10**9) for handle in range(1, ROWS + 1)}
+    rows = {row_key(h): made.row_v2({1: struct.pack("<q", v)}) for h, v in values.items()}
+    return values, rows, {entry_key(v, h): b"0" for h, v in values.items()}
+
+
+def verify(folder, rows, entries, *options, next_id=ROWS + 1):
+    entry = schema("shop", "orders", TABLE)
+    index = {"id": 1, "idx_name": made.name_of("by_a"), "state": made.PUBLIC}
+    index["idx_cols"] = [{"name": made.name_of("a"), "offset": 0, "length": -1}]
+    table = {"id": TABLE, "name": made.name_of("orders"), "auto_inc_id": next_id}
+    table |= {"cols": [made.column(1, "a", kind=8)], "index_info": [index]}
+    entry.table = json.dumps(table).encode()
+    archive = BrArchive(folder / "b", start_version=0, end_version=100)
+    archive.meta.schemas.append(entry)
+    for part, pairs in ((TablePart(TABLE, 1), entries), (TablePart(TABLE), rows)):
+        records = [put(key, 50, value) for key, value in sorted(pairs.items())]
+        archive.add("write", records, (part.prefix, part.end))
+    archive.publish()
+    return bkctl("verify", "--storage", folder / "b", "--level", "rows", "--jobs", 1, *options)
+
+
+def test_an_intact_backup_is_valid(tmp_path):
+    done = verify(tmp_path, *intact(random.Random(0))[1:], "--json")
+    assert done.code == 0, done.stdout + done.stderr
+    found = done.document["row_check"]
+    assert (found["rows"], found["entries"], found["compared_indexes"]) == (ROWS, ROWS, 1)
+
+
+@pytest.mark.parametrize("seed", range(rounds(4, 200)))
+def test_a_fault_is_found_with_its_row(tmp_path, seed):
+    chance, fault = random.Random(seed), FAULTS[seed % len(FAULTS)]
+    values, rows, entries = intact(chance)
+    handle = chance.choice(list(values))
+    if fault == "missing_entry":
+        del entries[entry_key(values[handle], handle)]
+    elif fault == "missing_row":
+        del rows[row_key(handle)]
+    elif fault == "wrong_entry":
+        rows[row_key(handle)] = made.row_v2({1: struct.pack("<q", values[handle] + 1)})
+    else:
+        entries[entry_key(values[handle] + 1, handle)] = b"0"
+    done = verify(tmp_path, rows, entries, "--json")
+    assert (done.code, done.document["status"]) == (5, "inconsistent")
+    (found,) = done.document["row_check"]["mismatches"]
+    assert (found["table"], found["index"], found["exact"]) == ("orders", "by_a", True)
+    examples = [(each["fault"], each["row_key"]) for each in found["examples"]]
+    assert examples == [(fault, row_key(handle).hex().upper())]
+
+
+def test_many_faults_and_a_counter_end_with_remedies(tmp_path):
+    _, rows, entries = intact(random.Random(0))
+    done = verify(tmp_path, rows, dict([entries.popitem()]), next_id=ROWS)
+    assert done.code == 5
+    assert done.stdout.count("has no entry") == 5
+    assert "ADMIN RECOVER INDEX `shop`.`orders` `by_a`;" in done.stdout
+    assert f"ALTER TABLE `shop`.`orders` AUTO_INCREMENT = {ROWS + 1};" in done.stdout
+
+
+def test_an_undecodable_row_is_reported_without_names_if_redacted(tmp_path):
+    _, rows, entries = intact(random.Random(0))
+    rows[row_key(7)] = rows[row_key(7)][:-3]
+    done = verify(tmp_path, rows, entries, "--redact")
+    assert done.code == 5
+    assert "does not decode" in done.stdout
+    assert "orders" not in done.stdout + done.stderr
