@@ -130,7 +130,7 @@ _MODULES = {
 }
 """The module that implements each command. `COMMANDS` has the first line of its help."""
 
-WATCHED = frozenset({"copy", "export", "merge", "prune", "restore", "verify"})
+WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "verify"})
 """The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import permutations
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.cluster.lending import share_entries
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
@@ -276,9 +276,7 @@ def _elect(
                 if (replayer := replays[number].enter_context(source.replaying())) is None:
                     raise no_raft_log(source.path)
                 replayers.append(replayer)
-        for (number, borrower), (_, lender) in permutations(enumerate(replayers), 2):
-            with _blaming(number):
-                borrower.borrow_from(lender)
+        share_entries(replayers, [str(source.path) for source in sources], each)
         choices = Election(replayers, allow_minority=allow_minority, each=each).hold()
         for number, source in enumerate(sources):
             with _blaming(number):

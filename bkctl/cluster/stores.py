@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import structs
 from msgspec.structs import replace
 
+from bkctl.cluster.lending import share_entries
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
@@ -215,6 +216,8 @@ class LocalStores(Stores):
                 self._elect(led[0], self.own[0])
             elif len(led) == len(own):
                 each = partial(_for_each_store, jobs)
+                if own[0].options.borrows:
+                    share_entries(led, [str(source.path) for source in own], each)
                 election = Election(led, allow_minority=self.allow_minority, each=each)
                 # A renewal starts subprocesses, which is left to this thread.
                 self.choices = election.hold(renew, partial(_for_each_store, 1))

@@ -7,7 +7,8 @@
 
 A step that the store checks rule out is skipped. Every trial accepts gaps, and that option is
 dropped afterwards if there were none. `--allow-minority` changes which Raft entries are applied, so
-a trial has it only if it is needed.
+a trial has it only if it is needed. Every trial of several stores compares their replicas, and
+`--compare-replicas` is dropped afterwards if they agree.
 
 A store that the user may not read is left out. It may be intact, so a backup without it is
 recommended only if that backup is complete.
@@ -41,6 +42,7 @@ class Rescue(Struct, frozen=True):
     allows_gaps: bool = True
     waits_for_locks: bool = False
     plans_only: bool = False
+    compares_replicas: bool = False
 
 
 class Diagnosis(Struct, frozen=True):
@@ -77,6 +79,7 @@ class Diagnosis(Struct, frozen=True):
             self.rescue is not None
             and not self.rescue.skips_damaged
             and self.trial.is_complete
+            and not self.trial.replicas_differ
             and all(store.state == "ok" for store in self.stores)
         )
 
@@ -130,8 +133,25 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
         return Diagnosis(checked, None, trial, f"no key is readable: {trial.lost[0].reason}")
     notes += tuple(_notes(checked, rescue, tried[0][1].error if is_intact else ""))
     notes += () if trial.outcome is None else trial.outcome.notes
-    return Diagnosis(
-        checked, replace(rescue, allows_gaps=bool(trial.uncovered)), trial, notes=notes
+    if trial.comparison_error:
+        notes += (f"the replicas could not be compared: {trial.comparison_error}",)
+    rescue = replace(
+        rescue,
+        stores=_with_differences(rescue.stores, trial),
+        allows_gaps=bool(trial.uncovered),
+        compares_replicas=trial.replicas_differ,
+    )
+    return Diagnosis(_with_differences(checked, trial), rescue, trial, notes=notes)
+
+
+def _with_differences(stores: Sequence[StoreCheck], trial: Trial) -> tuple[StoreCheck, ...]:
+    """Return the stores, marked as damaged where the other replicas contradict them."""
+    damaged = {} if trial.replicas is None else trial.replicas.damaged_stores
+    return tuple(
+        replace(store, damage=(*store.damage, damaged[store.ident.store_id]))
+        if store.ident is not None and store.ident.store_id in damaged
+        else store
+        for store in stores
     )
 
 
@@ -186,6 +206,7 @@ def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
             ignores_regions=len(stores) == 1
             and not (stores[0].has_regions or stores[0].needs_rebuild),
             allows_minority=len(stores) == 1 and stores[0].has_peers,
+            compares_replicas=len(stores) > 1,
         )
 
     unbuilt = tuple(store for store in readable if not store.needs_rebuild)

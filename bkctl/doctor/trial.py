@@ -22,10 +22,12 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import Output
+from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.gc_check import check_gc
 from bkctl.source.plan.tidb_safe_point import latest_pairs
+from bkctl.source.replicas.compare import compare_replicas
 from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.outcome import (
     Outcome,
@@ -57,6 +59,8 @@ class Trial(Struct):
     - `voters`: the IDs of the stores with a voter of any Region, even if they were not read.
     - `most_voters`: the greatest number of voters that a Region has.
     - `newest_ts`: the newest commit timestamp in the stores, or 0 if unknown.
+    - `replicas`: the result of comparing the replicas, or None if they were not compared.
+    - `comparison_error`: why that comparison failed, or "".
     """
 
     outcome: Outcome | None = None
@@ -68,6 +72,8 @@ class Trial(Struct):
     voters: frozenset[int] = frozenset()
     most_voters: int = 0
     newest_ts: int = 0
+    replicas: ReplicaCheck | None = None
+    comparison_error: str = ""
 
     @property
     def lost(self) -> tuple[UncoveredKeys, ...]:
@@ -83,6 +89,11 @@ class Trial(Struct):
     def uncovered(self) -> tuple[UncoveredKeys, ...]:
         """The key ranges of which none of the stores has a replica."""
         return () if self.outcome is None else self.outcome.uncovered
+
+    @property
+    def replicas_differ(self) -> bool:
+        """Whether the comparison of the replicas has found a difference."""
+        return self.replicas is not None and bool(self.replicas.differences)
 
     @property
     def total_kvs(self) -> int:
@@ -119,7 +130,11 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     Without `scans`, the outcome is that of the plan alone. Raise only the errors that say nothing
     about the stores: CancelledError, ShortageError, AccessError and WorkerDiedError.
     """
-    trial = Trial()
+    trial = Trial(replicas=request.replicas)
+    if request.compares_replicas and trial.replicas is None:
+        _compare(trial, request, context)
+    request = replace(request, compares_replicas=False)
+    request = request.with_replicas(trial.replicas if trial.replicas_differ else None)
     try:
         with (
             holding_gc(request),
@@ -135,6 +150,16 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     if outcome.errors:
         trial.error = outcome.errors[0].message
     return trial
+
+
+def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
+    """Compare the replicas; a failure of that must not keep the stores from being rescued."""
+    try:
+        trial.replicas = compare_replicas(request, context)
+    except _NOT_FINDINGS:
+        raise
+    except BkctlError as e:
+        trial.comparison_error = str(e)
 
 
 def _read(trial: Trial, source: StoreSource, *, scans: bool) -> Outcome:

@@ -1,6 +1,6 @@
 """Read stores as of a timestamp, on this machine or on their own hosts.
 
-    open → check the Regions → read the schemas → plan → scan
+    (compare the replicas) → open → check the Regions → read the schemas → plan → scan
 
 A consumer calls `opened_stores`, and takes the steps that it needs with the `StoreSource`.
 """
@@ -143,6 +143,13 @@ def opened_stores(
     again, and `prepare` is repeated. It must therefore store nothing before it scans; a scan
     handles these events itself.
     """
+    if request.compares_replicas and request.replicas is None:
+        from bkctl.source.replicas.compare import compare_replicas
+
+        check = compare_replicas(request, context)
+        if check.gaps:
+            context.notify(check.gaps)
+        request = request.with_replicas(check)
 
     def attempt(is_renewed: bool) -> tuple[_T, contextlib.ExitStack]:
         with contextlib.ExitStack() as stack:

@@ -130,6 +130,8 @@ class SourceOptions(Struct, frozen=True):
     - `read_limit`: the bytes per second that may be read from the store's files, or None.
     - `priority`: the CPU and I/O priority of the processes that read the store.
     - `rebuilds`: whether a lost MANIFEST is rebuilt from the SST files. It requires `salvages`.
+    - `borrows`: whether lagging replicas take their missing Raft entries from the other stores, as
+      they always do with `salvages`.
     """
 
     path: Path
@@ -146,6 +148,7 @@ class SourceOptions(Struct, frozen=True):
     read_limit: int | None = None
     priority: Priority = Priority.AUTO
     rebuilds: bool = False
+    borrows: bool = False
 
 
 class Source:

@@ -84,7 +84,10 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         repairs=outcome.repairs,
         uncovered=outcome.uncovered,
         replicas=read.replicas,
-        notes=outcome.notes,
+        notes=(
+            *outcome.notes,
+            *(() if job.request.replicas is None else job.request.replicas.notes),
+        ),
         minority=outcome.minority,
         skipped=plan.skipped,
         gaps=tuple(

@@ -1,19 +1,18 @@
 """Implements the subprocess that snapshots a store's Raft log and applies it to the store snapshot.
 
 Corrupt data could crash RocksDB or exhaust memory, so this runs apart from the process that must
-report the failure. Requests arrive in this order, each once except for BorrowLog and
-ApplyLog. Those in parentheses are used only for a rescue:
+report the failure. Requests arrive in this order, each once except for the loans and
+ApplyLog. Those in parentheses are used only for a rescue or a comparison of replicas:
 
     PinLog     open the Raft log's files, which fixes their current state
     RenewPin   for a running store: move that state to just after the KV store's snapshot
     (LoseLog)  instead of PinLog: the store has no Raft log
     (NoteGap)  read the Regions' states from before a gap in the WAL
     (NeedsLog) replay the WAL, and return whether the store ever applied a Raft entry
-    (BorrowLog) open the files of another store's Raft log
     ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
                the status of each Region, in batches
     (TellDamage) return the damage to the Raft log, and the keys that a WAL gap still affects
-    (TellEnds, LendEntries, BorrowEntries)  instead of BorrowLog, for stores on several hosts;
+    (TellEnds, LendEntries, BorrowEntries)  exchange entries with other stores;
                ReadLog then follows again
     ApplyLog   apply the Raft log as far as requested, and return the statuses
     Finish     flush all changes to SST files
@@ -108,12 +107,6 @@ class LoseLog(Struct, frozen=True):
     at_rest: AtRestPlace | None
 
 
-class BorrowLog(Struct, frozen=True):
-    """A request to snapshot another store's Raft log, in order to borrow its newer entries."""
-
-    pin: PinLog
-
-
 class TellEnds(Struct, frozen=True):
     """A request for the store's ID, and the end of each Region's log."""
 
@@ -163,6 +156,7 @@ class ReadLog(Struct, frozen=True):
     - `salvages`: whether to use what is valid of a damaged Raft log, and to rebuild the store's
       identity record (StoreIdent) if it was lost.
     - `store_id`: the store ID for the rebuilt record, or None to infer it from the Regions.
+    - `borrows`: whether entries of other stores will be joined to the log.
     """
 
     folder: Path
@@ -171,6 +165,7 @@ class ReadLog(Struct, frozen=True):
     tells: bool
     salvages: bool = False
     store_id: int | None = None
+    borrows: bool = False
 
 
 class NeedsLog(Struct, frozen=True):
@@ -198,7 +193,7 @@ class Finish(Struct, frozen=True):
     """
 
 
-_Preparation = PinLog | RenewPin | LoseLog | BorrowLog | NoteGap
+_Preparation = PinLog | RenewPin | LoseLog | NoteGap
 _Loan = TellEnds | LendEntries | BorrowEntries
 _Request = _Preparation | _Loan | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
 
@@ -221,7 +216,7 @@ class Applying:
 
     def __init__(self) -> None:
         self._pinned: _PinnedLog | None = None
-        self._lenders: list[_PinnedLog] = []
+        self._ends: Mapping[int, LogEnd] = {}
         self._lent: RaftLog | None = None
         self._borrowed: dict[str, ExcerptLog] = {}
         self._before_gap: dict[bytes, bytes] | None = None
@@ -246,7 +241,7 @@ class Applying:
                 heartbeat.result_of(self._reading_ahead)
             kv = self._open(request)
             if self._read is None:
-                self._read = _OpenLog(request, kv, self._pinned, self._lenders, self._before_gap)
+                self._read = _OpenLog(request, kv, self._pinned, self._before_gap)
             self._read.borrow(list(self._borrowed.values()))
             if request.tells:
                 yield self._read.ident
@@ -276,8 +271,6 @@ class Applying:
                 "--raft-dir)"
             )
             self._pinned = _PinnedLog(request.path, None, damage)
-        elif isinstance(request, BorrowLog):
-            self._lenders.append(self._pin(request.pin, _open_keys(request.pin.at_rest)))
         else:
             from bkctl.cluster.raft_apply.before_gap import records_before
 
@@ -289,11 +282,12 @@ class Applying:
         assert self._read is not None
         if isinstance(request, TellEnds):
             yield self._read.ident.store_id
-            yield self._read.ends()
+            self._ends = self._read.ends()
+            yield self._ends
         elif isinstance(request, LendEntries):
             if self._lent is None:
                 self._lent = self._pin(request.pin, self._at_rest).salvage(request.keep_from).log
-            yield from excerpts_of(self._lent, request.wanted)
+            yield from excerpts_of(self._lent, request.wanted, self._ends)
         else:
             with temp_file_errors(request.folder):
                 if request.lender not in self._borrowed:
@@ -375,7 +369,6 @@ class _OpenLog:
         request: ReadLog,
         kv: KvStore,
         pinned: _PinnedLog,
-        lenders: Sequence[_PinnedLog],
         before_gap: Mapping[bytes, bytes] | None,
     ) -> None:
         self.kv = kv
@@ -384,7 +377,7 @@ class _OpenLog:
         self._doubts: LogDoubts | None = None
         self.unfilled: list[Span] | None = None
         replicas = self._surveyed = self._replicas()
-        keep_from = applied = self._applied = replicas.applied
+        keep_from = self._applied = replicas.applied
         if before_gap is not None:
             keep_from = applied_indexes(before_gap)
         if request.salvages:
@@ -393,14 +386,13 @@ class _OpenLog:
             self._doubts = LogDoubts(salvaged, replicas.at_first())
         else:
             assert pinned.files is not None
-            self._log = pinned.files.read(keep_from, None if lenders else replicas.applied_terms)
+            terms = None if request.borrows else replicas.applied_terms
+            self._log = pinned.files.read(keep_from, terms)
         _check_same_store(self._log, self.ident, request.source)
         self._locate = find_log_position if self._doubts is None else self._doubts.position
         if before_gap is not None and self._doubts is not None:
             refill = Refill(kv, self.ident.store_id, self._log, self._doubts, self._find_sst)
             self.unfilled = refill.run(before_gap)
-        # Only after the refill, which must not use borrowed entries.
-        self.borrow([each.salvage(applied).log for each in lenders])
 
     def borrow(self, others: Sequence[RaftLog]) -> None:
         """Extend the store's log with the newer entries of `others`, before any is applied."""

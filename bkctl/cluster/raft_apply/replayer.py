@@ -55,7 +55,7 @@ class RaftReplayer(Replayer):
         self._is_cancelled = is_cancelled
         self._helper = Helper(_make, "raft", is_cancelled)
         self._data_dir = Path()
-        self._source = Path()
+        self._source = self._scratch = Path()
         self._at_rest: AtRestPlace | None = None
         self._pin: PinLog | None = None
         self._damage = DamageLog()
@@ -97,7 +97,7 @@ class RaftReplayer(Replayer):
             self._ask(RenewPin(self._pin))
 
     def pinned(self, view: StoreSnapshot) -> None:
-        self._damage = view.damage
+        self._damage, self._scratch = view.damage, view.folder
         if view.damage.has_lost_regions:
             # Without the applied indexes, it is unknown which entries the KV store already has.
             self.place, self._pin, self._may_be_lost = None, None, False
@@ -129,22 +129,10 @@ class RaftReplayer(Replayer):
         )
         self._ask(replace(self._pin, is_early=is_early))
 
-    def borrow_from(self, other: RaftReplayer) -> None:
-        """Let lagging replicas take their missing entries from the Raft log of another store.
-
-        Call this before `read`. The stores must belong to one cluster. Entries that are corrupt or
-        gone are not borrowed, and the replica then remains behind.
-        """
-        from bkctl.cluster.raft_apply.apply_process import BorrowLog
-
-        if other._pin is not None:
-            self._ask(BorrowLog(replace(other._pin, salvages=True)))
-
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
         """Read the Raft log, and return the store's ID and the end of each Region's log.
 
-        Call this before `read`, and then `lend` and `borrow`, which together do what `borrow_from`
-        does for stores on one host.
+        Call this before `read`, and then `lend` and `borrow` (`bkctl.cluster.lending`).
         """
         from bkctl.cluster.raft_apply.apply_process import TellEnds
 
@@ -159,13 +147,15 @@ class RaftReplayer(Replayer):
         from bkctl.cluster.raft_apply.apply_process import LendEntries
 
         if self._pin is not None:
-            yield from self._replies(LendEntries(self._pin, keep_from, wanted))
+            yield from self._replies(
+                LendEntries(replace(self._pin, salvages=True), keep_from, wanted)
+            )
 
-    def borrow(self, lender: str, folder: Path, excerpts: list[Excerpt]) -> None:
-        """Keep a batch of entries from the store named `lender` in a temporary file in `folder`."""
+    def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
+        """Keep a batch of entries from the store named `lender` in a temporary file."""
         from bkctl.cluster.raft_apply.apply_process import BorrowEntries
 
-        self._ask(BorrowEntries(lender, folder, excerpts))
+        self._ask(BorrowEntries(lender, self._scratch, excerpts))
 
     def begin(self, folder: Path, *, has_wal: bool) -> bool:
         """Prepare to replay into the snapshot in `folder`; return whether to read a Raft log next.
@@ -255,8 +245,9 @@ class RaftReplayer(Replayer):
         from bkctl.cluster.raft_apply.apply_process import ReadLog
 
         imports, options = self._data_dir / "import", self._options
+        salvages, store_id = options.salvages, options.store_id
         return ReadLog(
-            self.folder, self._source, imports, tells, options.salvages, options.store_id
+            self.folder, self._source, imports, tells, salvages, store_id, options.borrows
         )
 
     def _narrow_gap(self, gap: WalGap, unfilled: Sequence[tuple[bytes, bytes]]) -> None:

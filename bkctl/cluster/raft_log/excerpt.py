@@ -1,15 +1,16 @@
-"""Carries the Raft entries that a lagging store needs from another host, to be borrowed there.
+"""Carries the Raft entries that a lagging store needs from another store, to be borrowed there.
 
     borrower, lender   `log_ends`     where each Region's log ends
     coordinator        `missing_in`   the entries that the borrower lacks and the lender may have
     lender             `excerpts_of`  those entries, in batches
     borrower           `ExcerptLog`   a Raft log that holds only them, in a temporary file
 
-`bkctl.cluster.raft_log.borrowed` then decides whether they may be used, as for a local store.
+`bkctl.cluster.raft_log.borrowed` then decides whether they may be used.
 """
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -83,13 +84,19 @@ def missing_in(
     return found
 
 
-def excerpts_of(log: RaftLog, wanted: Mapping[int, LogEnd]) -> Iterator[list[Excerpt]]:
-    """Yield, in batches, the entries of `log` that can continue the logs that end at `wanted`."""
+def excerpts_of(
+    log: RaftLog, wanted: Mapping[int, LogEnd], own: Mapping[int, LogEnd]
+) -> Iterator[list[Excerpt]]:
+    """Yield, in batches, the entries of `log` that can continue the logs that end at `wanted`.
+
+    `own` are the ends in the lender's snapshot. A running store's `log` can go further, and is cut
+    there, so that the borrower reaches the same index as the lender.
+    """
     batch: list[Excerpt] = []
     size = 0
     for region_id, end in wanted.items():
         try:
-            for excerpt in _region_excerpts(log, region_id, end):
+            for excerpt in _region_excerpts(log, region_id, end, own[region_id]):
                 batch.append(excerpt)
                 if (size := size + sum(map(len, excerpt.entries))) >= _BATCH_BYTES:
                     yield batch
@@ -100,10 +107,15 @@ def excerpts_of(log: RaftLog, wanted: Mapping[int, LogEnd]) -> Iterator[list[Exc
         yield batch
 
 
-def _region_excerpts(log: RaftLog, region_id: int, end: LogEnd) -> Iterator[Excerpt]:
+def _region_excerpts(log: RaftLog, region_id: int, end: LogEnd, own: LogEnd) -> Iterator[Excerpt]:
     first, state = log.first_index(region_id), log.raft_local_state(region_id)
     if first is None or state is None or first > max(end.index, end.commit, end.applied) + 1:
         return
+    if state.last_index > own.index:
+        if log.term_of(region_id, own.index) != own.term:
+            return
+        state = copy.deepcopy(state)
+        state.last_index, state.hard_state.commit = own.index, own.commit
     first = max(first, min(end.applied, state.last_index))
     entries: list[bytes] = []
     size = 0

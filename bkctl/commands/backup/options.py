@@ -32,7 +32,14 @@ from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.region_map import RegionMapFrom, StoreId, region_map_loader
 from bkctl.commands.options.repository import Repository, WaitLock
-from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
+from bkctl.commands.options.store import (
+    CompareReplicas,
+    Dbs,
+    More,
+    SourceAccess,
+    check_comparable,
+    check_region_map,
+)
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
@@ -191,6 +198,7 @@ class BackupOptions(OptionGroup, frozen=True):
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
     skip_damaged: SkipDamaged = False
+    compare_replicas: CompareReplicas = False
     pd: Pd = None
     tls: TlsOptions = TlsOptions()
     collection: GarbageCollection = GarbageCollection()
@@ -315,6 +323,7 @@ class BackupOptions(OptionGroup, frozen=True):
             resolves_if_stopped=bool(dask) and self.locks.resolve_locks is None and not raw.raw,
             cluster=cluster,
             allow_gaps=self.allow_gaps,
+            compares_replicas=self.compare_replicas,
         )
 
     def _with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
@@ -353,6 +362,8 @@ class BackupOptions(OptionGroup, frozen=True):
         )
         if len(stores) > 1 or dask:
             check_region_map(self.regions_from)
+        if self.compare_replicas:
+            check_comparable(stores)
         return stores
 
     def _resolves_locks(self, stores: list[SourceOptions], dask: RemoteStoreSet | None) -> bool:

@@ -35,9 +35,10 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.errors import AccessError, CancelledError, UsageError
+from bkctl.errors import AccessError, BkctlError, CancelledError, UsageError
 from bkctl.process.events import Routine
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
@@ -45,13 +46,15 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis, Rescue
     from bkctl.doctor.restart import Restart
+    from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.store.open_store import SourceOptions
 
 HELP = """\
 Run this first if a store or the cluster does not start, with all stores that you have. It changes
 nothing. For each store, it reports the identity, the last write, whether TiKV is running, and the
 corrupt or missing files. For the stores together, it reports the Regions with and without a Raft
-quorum, the lost and uncertain key ranges, and the affected TiDB tables.
+quorum, the lost and uncertain key ranges, and the affected TiDB tables. It also compares the
+replicas of every Region, which is safe on a running cluster. See docs/check.md.
 
 It says if removing one damaged store is enough, and prints the pd-recover command for a cluster
 whose PD has lost its data.
@@ -69,8 +72,8 @@ Example:
 \b
 Exit codes: 0 no damage was found; 1 failure, such as too little memory or
 temporary space; 2 invalid option, or no permission to read a store; 5 a store is
-damaged or cannot be opened, or the stores lack data or a Raft quorum;
-129/130/143 interrupted.
+damaged or cannot be opened, replicas differ, or the stores lack data or a
+Raft quorum; 129/130/143 interrupted.
 """
 _FOUND_DAMAGE = 5
 
@@ -102,7 +105,12 @@ def doctor(
     output: Output,
 ) -> None:
     """Run `bkctl doctor`: examine the stores, and print the findings and the command to run."""
-    from bkctl.ui.reports.diagnoses import Commands, diagnosis_document, print_diagnosis
+    from bkctl.ui.reports.diagnoses import (
+        Commands,
+        diagnosis_document,
+        diagnosis_failures,
+        print_diagnosis,
+    )
 
     ignored = overridden_options(ctx)
     access, hosts = with_defaults(access, ignored), with_defaults(hosts, ignored)
@@ -140,14 +148,18 @@ def doctor(
             export = export_arguments(options, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
     naming.use(diagnosis.trial.names)
+    document = diagnosis_document(diagnosis, commands, restart)
+    record_result(document, errors=diagnosis_failures(diagnosis))
     if output.json:
-        print_json(diagnosis_document(diagnosis, commands, restart))
+        print_json(document)
     else:
         print_diagnosis(Page.of_stdout(), diagnosis, commands, restart)
     if diagnosis.is_only_denied:
         raise typer.Exit(AccessError.exit_code)
     if not diagnosis.is_well:
         raise typer.Exit(_FOUND_DAMAGE)
+    if diagnosis.trial.comparison_error:
+        raise typer.Exit(BkctlError.exit_code)
 
 
 def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) -> str | None:
@@ -181,6 +193,8 @@ def _examine(
     from bkctl.source.model.context import RunContext
     from bkctl.ui.progress.listeners import make_listener
 
+    compared: dict[object, ReplicaCheck | None] = {}
+
     def try_out(rescue: Rescue) -> Trial:
         how = "with" if rescue.skips_damaged else "without"
         step = f"trying a backup {how} --skip-damaged; its files are discarded"
@@ -198,7 +212,11 @@ def _examine(
             return Trial(error=str(e))
         with workers as executor:
             context = RunContext(executor, listener, stop.is_asked)
-            return run_trial(request, context, scans=not rescue.plans_only)
+            same = rescue.stores, rescue.allows_minority, rescue.compares_replicas
+            request = replace(request, replicas=compared.get(same))
+            trial = run_trial(request, context, scans=not rescue.plans_only)
+            compared[same] = trial.replicas
+            return trial
 
     def check_here(store: SourceOptions) -> StoreCheck:
         notify(Routine(f"checking the files of {store.path}"))

@@ -36,6 +36,7 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
         repository=Repository(storage="noop://"),
         allow_gaps=rescue.allows_gaps,
         skip_damaged=rescue.skips_damaged,
+        compare_replicas=rescue.compares_replicas,
         locks=Locks(
             resolve_locks=True if is_running and not rescue.is_raw else None,
             wait_locks=_LOCK_WAIT if rescue.waits_for_locks else None,
@@ -105,6 +106,7 @@ def _store_arguments(options: BackupOptions) -> Iterator[str]:
 
 def _rescue_arguments(options: BackupOptions) -> Iterator[str]:
     yield from _option("skip_damaged", options.skip_damaged)
+    yield from _option("compare_replicas", options.compare_replicas)
     defaults = SourceAccess()
     for name in defaults.__struct_fields__:
         if (value := getattr(options.access, name)) != getattr(defaults, name):

@@ -231,6 +231,28 @@ More = Annotated[
 ]
 
 
+CompareReplicas = Annotated[
+    bool,
+    option(
+        "--compare-replicas",
+        help=(
+            "Compare the replicas of every Region first, and read the keys that differ from the "
+            "majority. This reads every store once more."
+        ),
+    ),
+    COMPARED,
+]
+
+
+def check_comparable(stores: Sequence[SourceOptions]) -> None:
+    """Raise UsageError unless there are several stores, as --compare-replicas requires."""
+    if len(stores) < 2:
+        raise UsageError(
+            "--compare-replicas needs several stores; specify all of them with --db or "
+            "--topology, or remove --compare-replicas"
+        )
+
+
 def check_region_map(choice: str) -> None:
     """Raise UsageError unless --region-map is `store`, the only value allowed
     with several stores.

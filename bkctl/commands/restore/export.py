@@ -12,6 +12,7 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
     notify,
 )
+from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
 from bkctl.commands.restore.export_options import ExportOptions, check_source_options, reads_stores
@@ -150,6 +151,9 @@ def _open_stores(
     stores = stores_to_read(
         request, paths, options.at, options.access, options.raw, store_id, destination
     )
+    if options.compare_replicas:
+        check_comparable((stores.source, *stores.others))
+        stores = replace(stores, compares_replicas=True)
     stores = with_running_cluster(stores, request, options.pd, options.tls.make())
     return open_store_contents(stores, request, executor, stop.is_asked)
 

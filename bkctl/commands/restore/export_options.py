@@ -28,7 +28,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Backups
-from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.store import CompareReplicas, Dbs, SourceAccess
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
@@ -48,7 +48,7 @@ _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_
 _CHAIN_OPTIONS = frozenset({*LogOptions.__struct_fields__, "fill_from"})
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
-    | {"master_key", "data_key", "pd"}
+    | {"master_key", "data_key", "pd", "compare_replicas"}
 )
 """The options that apply only to exports from backups, and only to exports from stores."""
 
@@ -208,6 +208,7 @@ class ExportOptions(OptionGroup, frozen=True):
     dry_run: DryRun = False
     allow_gaps: AllowGaps = False
     skip_damaged: SkipDamaged = False
+    compare_replicas: CompareReplicas = False
     fill_from: FillFrom = None
     access: SourceAccess = SourceAccess()
     raw: RawOfVersion = RawOfVersion()

@@ -11,6 +11,7 @@ from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.source.model.replica_check import ReplicaCheck
 
 
 class PartRead(Struct, frozen=True):
@@ -38,6 +39,7 @@ class Verification(Struct, frozen=True):
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
     - `lost`, `uncertain`: the key ranges that make the backup partial.
     - `rows`: the check of rows against indexes, if it was made.
+    - `replicas`: the comparison of the stores with one another, if there are several.
     - `log_range`: the times that a br log backup covers.
     """
 
@@ -59,6 +61,7 @@ class Verification(Struct, frozen=True):
     lost: tuple[UncoveredKeys, ...] = ()
     uncertain: tuple[UncoveredKeys, ...] = ()
     rows: RowReport | None = None
+    replicas: ReplicaCheck | None = None
 
     @property
     def status(self) -> str:
@@ -66,6 +69,8 @@ class Verification(Struct, frozen=True):
         if self.damages:
             return "damaged"
         if self.differences is not None and self.differences.total:
+            return "differs"
+        if self.replicas is not None and self.replicas.differences:
             return "differs"
         if self.rows is not None and self.rows.findings:
             return "inconsistent"

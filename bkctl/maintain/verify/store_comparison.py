@@ -27,9 +27,12 @@ from bkctl.maintain.verify.remote import RemoteComparisons
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
-from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.source.dispatch.local_executor import LocalExecutor, backup_workers
 from bkctl.source.model.context import RunContext
+from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.assigned_plan import describe_repairs
+from bkctl.source.replicas.compare import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec
 
@@ -39,10 +42,11 @@ if TYPE_CHECKING:
 
 
 class Compared(Struct, frozen=True):
-    """The keys that differ from the stores, and the result of each job."""
+    """The keys that differ from the stores, each job's result, and how the replicas compare."""
 
     differences: Differences
     results: list[JobResult]
+    replicas: ReplicaCheck | None
 
 
 class StoreComparison:
@@ -87,13 +91,23 @@ class StoreComparison:
         executor = against.remote or LocalExecutor(workers.pool, workers.jobs)
         context = RunContext(executor, self._listener, lambda: False, self._notify)
         request = source_request(against, meta, workers.jobs)
+        request = request.with_replicas(self._compare_replicas(request, context))
         # A comparison stores nothing, so the source may repeat all of it if a host is lost.
         with opened_stores(request, context, compare) as results:
             found = add_up(Count(result.differing, result.differences) for result in results)
         if chain is None:
-            return Compared(replace(found, alone=why_alone), results)
+            return Compared(replace(found, alone=why_alone), results, request.replicas)
         counted = [result.causes for result in results]
-        return Compared(add_up_chain(found, counted, chain.is_collected), results)
+        return Compared(add_up_chain(found, counted, chain.is_collected), results, request.replicas)
+
+    def _compare_replicas(self, request: SourceRequest, context: RunContext) -> ReplicaCheck | None:
+        """Compare several stores with one another, so that a backup is held to their majority."""
+        if not request.others:
+            return None
+        if self._against.remote is not None:
+            return compare_replicas(request, context)
+        with backup_workers(request.jobs) as executor:
+            return compare_replicas(request, replace(context, executor=executor))
 
     def _compare_parts(
         self,

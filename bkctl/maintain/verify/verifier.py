@@ -46,6 +46,7 @@ from bkctl.repository.catalog.missing_files import find_backups_with_missing_fil
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.log.backup import find_log
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
@@ -172,6 +173,7 @@ class Verifier:
                 return self.verify_log(name)
         results: list[JobResult] = []
         differences: Differences | None = None
+        replicas: ReplicaCheck | None = None
         part_read: PartRead | None = None
         if meta is not None:
             if self._level is Level.DEEP or against is not None or self._cipher is not None:
@@ -184,7 +186,7 @@ class Verifier:
                 compared = StoreComparison(
                     self._spec, self._workers, against, listener, self._cipher, self._notify
                 ).run(backup_dir, description, meta, *self._chain(name, meta, against))
-                differences = compared.differences
+                differences, replicas = compared.differences, compared.replicas
                 results += compared.results
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
@@ -203,6 +205,7 @@ class Verifier:
             errors=tuple(dict.fromkeys(result.error for result in results if result.error)),
             seconds=round(time.monotonic() - started_at, 3),
             differences=differences,
+            replicas=replicas,
             holes=holes,
             uncovered=uncovered,
             part_read=part_read,

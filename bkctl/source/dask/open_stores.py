@@ -14,7 +14,7 @@ from typing import TypeVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.cluster.raft_log.excerpt import missing_in
+from bkctl.cluster.lending import share_entries
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.replica_choice import Choice
 from bkctl.cluster.replica_selection import Each, Election, Renew
@@ -97,7 +97,7 @@ class Readers(Struct, eq=False):
     @property
     def can_be_joined(self) -> bool:
         """Whether further agents can read the store; they would lack borrowed Raft entries."""
-        return not self.options.salvages
+        return not (self.options.salvages or self.options.borrows)
 
 
 class RemoteStores(Stores):
@@ -183,6 +183,7 @@ class RemoteOpener:
         # The options differ only in their paths, which `ClusterStore` supplies.
         is_several |= len(stores) > 1
         options = combined_store_options([options] * (1 + is_several))[0]
+        borrows = options.salvages or options.borrows
         workers = _find_workers(self._scheduler, stores, self._grace, self._is_cancelled)
         # A finished snapshot cannot apply the entries that another selection may need.
         for store_id in [n for n, source in self._started.items() if source.is_finished]:
@@ -212,14 +213,14 @@ class RemoteOpener:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
             sources = each(start, range(len(stores)))
-            if options.salvages and is_several:
+            if borrows and is_several:
                 self._share_entries(sources, each)
             choices = _elect(sources, each, renew, allow_minority)
         readers = []
         for number, store in enumerate(stores):
             source = self._started.pop(store.id)
             usable_workers = (
-                [source.agent.worker] if source.is_live or options.salvages else workers[store.id]
+                [source.agent.worker] if source.is_live or borrows else workers[store.id]
             )
             slots = sum(worker.slots[store.id] for worker in usable_workers)
             chosen = [
@@ -253,21 +254,7 @@ class RemoteOpener:
                 raise StoreFailedError(store, no_raft_log(store.location))
         for source in sources:
             source.is_finished = True  # Its entries depend on the stores of this selection.
-        ends = each(lambda n: sources[n].agent.ask(WorkerStore.log_ends), range(len(sources)))
-
-        def ask(source: RemoteSource, method: Callable[..., _T], *args: object) -> _T:
-            return self._ask(source.agent.store, partial(source.agent.ask, method, *args))
-
-        for lender, (_, theirs) in zip(sources, ends, strict=True):
-            loans = [missing_in(store_id, own, theirs) for store_id, own in ends]
-            keep_from = {region_id: end.applied for region_id, end in theirs.items()}
-            for region_id, end in (item for wanted in loans for item in wanted.items()):
-                keep_from[region_id] = min(keep_from[region_id], end.applied)
-            for borrower, wanted in zip(sources, loans, strict=True):
-                if wanted:
-                    ask(lender, WorkerStore.begin_loan, keep_from, wanted)
-                    while excerpts := ask(lender, WorkerStore.lend):
-                        ask(borrower, WorkerStore.borrow, lender.agent.store.label, excerpts)
+        share_entries(sources, [source.agent.store.label for source in sources], each)
 
     def close(self) -> None:
         """Stop the agents whose stores are not in use."""

@@ -10,6 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from msgspec.structs import replace
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.raft_log.excerpt import Excerpt, LogEnd
 from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CancelledError, WorkerDiedError
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
@@ -175,6 +176,19 @@ class RemoteSource:
         statuses = self.agent.ask(WorkerStore.apply, self._decided[-1])
         self._read = self.read()[0], statuses
         return statuses
+
+    def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
+        return self.agent.ask(WorkerStore.log_ends)
+
+    def lend(
+        self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
+    ) -> Iterator[list[Excerpt]]:
+        self.agent.ask(WorkerStore.begin_loan, keep_from, wanted)
+        while excerpts := self.agent.ask(WorkerStore.lend):
+            yield excerpts
+
+    def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
+        self.agent.ask(WorkerStore.borrow, lender, excerpts)
 
     def is_running(self) -> bool:
         """Return `is_live`, which is known before `finish`."""

@@ -125,7 +125,7 @@ class WorkerStore:
 
     def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
         assert self._replayer is not None
-        self._replayer.borrow(lender, self._source.db_dir.parent, excerpts)
+        self._replayer.borrow(lender, excerpts)
 
     def is_live(self) -> bool:
         return self._source.is_live

@@ -14,6 +14,7 @@ from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE
+from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.scope import Scope
 from bkctl.store.open_store import SourceOptions
 
@@ -45,6 +46,8 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
       them or they belong to another store.
     - `uncertain`: keys whose rows may be missing or outdated, whatever the state of the stores.
     - `repairs`: check all files first, and read damaged keys from other replicas.
+    - `compares_replicas`: compare the replicas first, and follow the majority where they differ.
+    - `replicas`: the result of that comparison, once it is known.
 
     GC:
 
@@ -77,6 +80,8 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     allow_gaps: bool = False
     uncertain: tuple[UncoveredKeys, ...] = ()
     repairs: bool = False
+    compares_replicas: bool = False
+    replicas: ReplicaCheck | None = None
     gc_safe_point: int | None = None
     gc_hold: GcHold | None = None
     wait_locks: Timeout | None = None
@@ -95,6 +100,12 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
         are too, but no key may be lost.
         """
         return self.source.salvages
+
+    def with_replicas(self, check: ReplicaCheck | None) -> Self:
+        """Return the request with the result of a comparison, whose differences count as damage."""
+        if check is None:
+            return self
+        return replace(self, replicas=check, repairs=self.repairs or bool(check.differences))
 
     def for_stores(self, stores: Stores) -> Self:
         """Return the request with the defaults that depend on the opened stores."""

@@ -27,13 +27,14 @@ from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, Key
 from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.key_lookup import KeyReasons, overlapping
 from bkctl.source.plan.fullest_store import rank_stores
-from bkctl.source.plan.store_losses import find_damage
+from bkctl.source.plan.store_losses import StoreDamage, find_damage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.replica_choice import Choice
     from bkctl.cluster.salvaged_stores import SalvagedStores
+    from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.source.model.scope import Scope
 
 
@@ -87,12 +88,18 @@ class Assignment(Struct, frozen=True):
         return _keys_of((*self.lost, *self.uncertain))
 
 
-def assign(stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]) -> Assignment:
+def assign(
+    stores: SalvagedStores,
+    scope: Scope,
+    is_cancelled: Callable[[], bool],
+    replicas: ReplicaCheck | None = None,
+) -> Assignment:
     """Find the damage in each store, and decide from which store each key is read.
 
-    Raise AccessError if keys would be lost or uncertain without a store that the user may not read.
+    A replica counts as damaged where `replicas` shows that no majority agrees with it. Raise
+    AccessError if keys would be lost or uncertain without a store that the user may not read.
     """
-    found = _Assigner(stores, scope, is_cancelled).assign()
+    found = _Assigner(stores, scope, is_cancelled, replicas).assign()
     if found.doubtful & scope.asked:
         refuse_denied(stores.left_out)
     return found
@@ -100,6 +107,14 @@ def assign(stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool
 
 def _keys_of(ranges: Iterable[UncoveredKeys]) -> KeySet:
     return KeySet.of(each.keys for each in ranges)
+
+
+def _with_doubts(damage: StoreDamage, store_id: int, replicas: ReplicaCheck) -> StoreDamage:
+    return replace(
+        damage,
+        uncertain=disjoint_lost_keys((*damage.uncertain, *replicas.doubts(store_id)), ALL_KEYS),
+        incomplete=damage.incomplete | replicas.last_resort(store_id),
+    )
 
 
 class _Replica(Struct, frozen=True):
@@ -124,11 +139,18 @@ class _Assigner:
     """Builds an Assignment, one Region at a time."""
 
     def __init__(
-        self, stores: SalvagedStores, scope: Scope, is_cancelled: Callable[[], bool]
+        self,
+        stores: SalvagedStores,
+        scope: Scope,
+        is_cancelled: Callable[[], bool],
+        replicas: ReplicaCheck | None,
     ) -> None:
         self._stores, self._scope, self._is_cancelled = stores, scope, is_cancelled
         found = stores.inspect(partial(find_damage, scope), is_cancelled)
         damage = [each.prefixed(start) for each, start in zip(found, stores.prefixes, strict=True)]
+        if replicas is not None:
+            ids = (source.ident.store_id for source in stores.sources)
+            damage = [_with_doubts(own, n, replicas) for own, n in zip(damage, ids, strict=True)]
         self._findings = [
             StoreFindings(path, source.ident, "", own.lost, own.uncertain, own.repairs, own.faults)
             for path, source, own in zip(stores.paths, stores.sources, damage, strict=True)

@@ -126,7 +126,10 @@ def plan_reads(
         ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
         plan = structs.replace(plan, ranges=tuple(ranges))
     elif base.name:
-        plan = since_base(plan, base.covered_keys, base.eligible_keys, scope.has_plain_keys)
+        in_base, check = base.covered_keys, job.request.replicas
+        if check is not None:  # The chain may have been read from the replica that differs.
+            in_base -= check.differing_keys
+        plan = since_base(plan, in_base, base.eligible_keys, scope.has_plain_keys)
         if full_count := sum(brange.takes_all for brange in plan.ranges):
             notes.append(
                 f"{full_count} ranges are backed up in full, because base backup {base.name} "

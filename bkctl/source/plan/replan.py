@@ -23,6 +23,7 @@ from bkctl.source.plan.build_plan import CheckedPlan, Regions, find_refused, pla
 
 if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
+    from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.source.model.request import RegionMapLoader, SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.source.plan.open_stores import RenewableStores
@@ -45,6 +46,7 @@ class PlanInput(Struct, frozen=True):
     - `asks_pd`: whether `load` queries PD on each call, and so may return newer data.
     - `scope`: what is read, which determines the keys that are lost in a damaged store.
     - `skips_damaged`: whether lost and uncertain keys are accepted.
+    - `replicas`: the differences between replicas, which count as damage.
     - `pause`: sleeps for a number of seconds between planning attempts.
     """
 
@@ -57,6 +59,7 @@ class PlanInput(Struct, frozen=True):
     pause: Callable[[float], None] = time.sleep
     scope: Scope | None = None
     skips_damaged: bool = False
+    replicas: ReplicaCheck | None = None
 
 
 def build_plan_input(
@@ -78,6 +81,7 @@ def build_plan_input(
         is_cancelled,
         scope=scope,
         skips_damaged=request.skips_damaged,
+        replicas=request.replicas,
     )
 
 
@@ -129,7 +133,7 @@ def _load_regions(stores: Stores, wanted: PlanInput) -> Regions:
         regions = Regions(region_map, tuple(skipped_regions))
     if not isinstance(stores, SalvagedStores) or wanted.scope is None:
         return regions
-    assignment = assign(stores, wanted.scope, wanted.is_cancelled)
+    assignment = assign(stores, wanted.scope, wanted.is_cancelled, wanted.replicas)
     return replace(regions, assignment=assignment, skips_damaged=wanted.skips_damaged)
 
 

@@ -23,7 +23,14 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_ts, encode_ts, split_versioned
+from bkctl.mvcc.format.keys import (
+    DATA_PREFIX,
+    MAX_TS,
+    TS_SIZE,
+    decode_ts,
+    encode_ts,
+    split_versioned,
+)
 from bkctl.mvcc.format.write import DELETE, PUT, WriteRecord, parse_write
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.build_plan import may_have_schemas_in
@@ -169,15 +176,16 @@ def _data_bounds(start: bytes, end: bytes) -> tuple[bytes, bytes]:
     return DATA_PREFIX + encode(start), DATA_PREFIX + encode(end)
 
 
-def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes) -> Pairs:
+def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes, ts: int = MAX_TS) -> Pairs:
     """Yield (raw user key, value) for each key in [start, end), by the newest commit in any store.
 
     That is the commit of the selected replica, or of another one if no replica was selected.
+    Commits after `ts` are ignored.
     """
     newest: dict[bytes, _Version] = {}
     for source in sources:
         with contextlib.suppress(CorruptionError, SourceError):
-            for raw_key, version in _latest(source, start, end).items():
+            for raw_key, version in _latest(source, start, end, ts).items():
                 if raw_key not in newest or version[0] > newest[raw_key][0]:
                     newest[raw_key] = version
     for raw_key in sorted(newest):
@@ -185,13 +193,13 @@ def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes) -> Pair
             yield raw_key, value
 
 
-def _latest(source: OpenStore, start: bytes, end: bytes) -> dict[bytes, _Version]:
+def _latest(source: OpenStore, start: bytes, end: bytes, ts: int = MAX_TS) -> dict[bytes, _Version]:
     """Return the newest commit of each raw user key in [start, end) of a store, ignoring locks."""
     bounds = _data_bounds(start, end)
     newest: dict[bytes, tuple[bytes, WriteRecord]] = {}
     for data_key, stored in source.records("write", *bounds):
         record = parse_write(stored)
-        if record.write_type in (PUT, DELETE):
+        if record.write_type in (PUT, DELETE) and decode_ts(data_key[-TS_SIZE:]) <= ts:
             newest.setdefault(data_key[:-TS_SIZE], (data_key, record))
     long_values: dict[bytes, bytes] = {}
     if any(each.write_type == PUT and each.short_value is None for _, each in newest.values()):

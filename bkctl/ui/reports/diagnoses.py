@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -11,7 +11,9 @@ from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import find_affected
 from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
+from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
+from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.restarts import print_restart, restart_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
@@ -75,6 +77,7 @@ def diagnosis_document(
         "status": status,
         "stores": [_store_document(store, diagnosis) for store in diagnosis.stores],
         "regions": regions,
+        "replicas": trial.replicas and replicas_document(trial.replicas),
         **{kind: range_documents(ranges) for kind, ranges in _ranges(trial).items()},
         "affected": {
             kind: {"tables": each.tables, "schemas": each.schemas}
@@ -91,6 +94,20 @@ def diagnosis_document(
         "export_arguments": export,
         **restart_document(restart),
     }
+
+
+def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
+    """Yield the findings, for hooks and metrics."""
+    trial = diagnosis.trial
+    for store in diagnosis.stores:
+        if store.error:
+            yield Failure("corruption" if store.is_corrupt else "other", store.error)
+        for message in (*store.damage, *store.repairs):
+            yield Failure("corruption", f"{store.options.path}: {message}")
+    if trial.replicas is not None:
+        yield from replica_failures(trial.replicas)
+    if trial.comparison_error:
+        yield Failure("other", trial.comparison_error)
 
 
 def _store_document(store: StoreCheck, diagnosis: Diagnosis) -> dict[str, object]:
@@ -127,6 +144,8 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
         line += f"{len(trial.without_quorum):,} without"
         ids = format_names(list(map(str, trial.without_quorum)), _MOST_LINES)
         page.line(f"{line} ({ids})" if trial.without_quorum else line)
+    for line in () if trial.replicas is None else replica_lines(trial.replicas):
+        page.line(line)
     for kind, ranges in _ranges(trial).items():
         if ranges:
             _print_ranges(page, kind, ranges, diagnosis)
@@ -138,7 +157,9 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     if commands.backup is None:
         page.line(f"Nothing can be saved with these stores and options: {diagnosis.reason}")
         return
-    if diagnosis.is_well:
+    if diagnosis.is_well and trial.comparison_error:
+        page.line("The check is incomplete. It has found no damage so far.")
+    elif diagnosis.is_well:
         page.line("No damage was found.")
     elif trial.is_complete:
         page.line("No data is lost.")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
+from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.row_checks import row_check_document, row_check_lines
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import describe_key, with_names
@@ -27,6 +28,7 @@ def verification_document(found: Verification) -> dict[str, object]:
         "lost": range_documents(found.lost),
         "uncertain": range_documents(found.uncertain),
         "row_check": found.rows and row_check_document(found.rows),
+        "replicas": found.replicas and replicas_document(found.replicas),
     }
     return found.to_json_dict() | {name: each for name, each in ranges.items() if each}
 
@@ -38,7 +40,9 @@ def failures(found: Verification) -> Iterator[Failure]:
     if found.rows is not None and found.rows.findings:
         findings = format_count(found.rows.findings, "finding")
         yield Failure("other", f"{found.name}: {findings} in rows, indexes or ID counters")
-    if found.status == "differs" and found.differences is not None:
+    if found.replicas is not None:
+        yield from replica_failures(found.replicas)
+    if found.status == "differs" and found.differences is not None and found.differences.total:
         count = found.differences.total
         yield Failure("other", f"{found.name}: {count:,} keys differ from the store")
 
@@ -49,6 +53,8 @@ def print_verification(page: Page, found: Verification) -> None:
     _print_damage(page, found)
     _print_remarks(page, found)
     _print_differences(page, found)
+    for line in () if found.replicas is None else replica_lines(found.replicas):
+        page.line(f"  {line}")
     for line in () if found.rows is None else row_check_lines(found.rows):
         page.line(f"  {line}")
 
@@ -61,6 +67,8 @@ def _print_verdict(page: Page, found: Verification) -> None:
         "inconsistent": "the files are valid, but the data is inconsistent",
         "failed": "not verified",
     }[found.status]
+    if found.status == "differs" and not (found.differences and found.differences.total):
+        verdict = "valid, but the stores' replicas differ"
     if found.lost or found.uncertain:
         verdict += "; the backup is partial"
     read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""

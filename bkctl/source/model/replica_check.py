@@ -1,0 +1,140 @@
+"""Define the result of comparing the replicas of each Region."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec import Struct
+
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+
+
+class StoredVersion(Struct, frozen=True):
+    """What one store has for a key.
+
+    - `commit_ts`: the commit timestamp of the visible version, or None if no version is visible.
+      It is 0 for RawKV data without timestamps.
+    - `checksum`: a hash of the value, or 0 if no version is visible.
+    - `lock_ts`: the start timestamp of the transaction that has locked the key, or 0.
+    """
+
+    store_id: int
+    commit_ts: int | None
+    checksum: int = 0
+    lock_ts: int = 0
+
+
+class DifferingKey(Struct, frozen=True):
+    """A raw user key, and what each of the compared stores has for it."""
+
+    key: bytes
+    versions: tuple[StoredVersion, ...]
+
+
+class Difference(Struct, frozen=True):
+    """A range of one Region in which replicas differ. It has the keys of at most one table.
+
+    - `keys`: the range from the first differing key to the last one.
+    - `count`: the number of keys that differ, or 0 if `error` is set.
+    - `differing`: the IDs of the stores that a majority contradicts; without one, of all stores.
+    - `majority`: the IDs of the stores that agree, or () if no majority does.
+    - `fullest`: without a majority, the ID of the store that has the newest versions.
+    - `error`: why the store in `differing` cannot be read in this range, or "".
+    """
+
+    region_id: int
+    keys: KeyRange
+    count: int
+    differing: tuple[int, ...]
+    majority: tuple[int, ...]
+    examples: tuple[DifferingKey, ...] = ()
+    fullest: int = 0
+    error: str = ""
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether it is known that the stores in `differing` are the damaged ones."""
+        return bool(self.majority or self.error)
+
+    def __str__(self) -> str:
+        region, differing = f"Region {self.region_id}", name_stores(self.differing)
+        if self.error:
+            return f"{region}: the replica on {differing} cannot be read: {self.error}"
+        keys = "1 key" if self.count == 1 else f"{self.count:,} keys"
+        if not self.majority:
+            return f"{region}: {differing} differ in {keys}, and no majority agrees"
+        verb = "differs" if len(self.differing) == 1 else "differ"
+        return f"{region}: {differing} {verb} from {name_stores(self.majority)} in {keys}"
+
+
+class ReplicaCheck(Struct, frozen=True):
+    """The result of a comparison.
+
+    - `regions`: the number of Regions with at least two replicas among the stores.
+    - `single`: the number of Regions with only one.
+    - `not_compared`: the keys that a store has a replica of, but that could not be compared.
+    - `dropped`: the number of ranges that differ only in the keys of dropped tables and indexes.
+    """
+
+    regions: int = 0
+    single: int = 0
+    differences: tuple[Difference, ...] = ()
+    not_compared: tuple[UncoveredKeys, ...] = ()
+    dropped: int = 0
+
+    @property
+    def differing_keys(self) -> KeySet:
+        """The key ranges of all differences."""
+        return KeySet.of(each.keys for each in self.differences)
+
+    @property
+    def damaged_stores(self) -> dict[int, str]:
+        """By ID, a message for each store that a majority contradicts or that cannot be read."""
+        regions: dict[int, set[int]] = {}
+        for each in self.differences:
+            for store_id in each.differing if each.is_decided else ():
+                regions.setdefault(store_id, set()).add(each.region_id)
+        return {
+            store_id: f"its data differs from the other replicas in {_name_regions(own)}"
+            for store_id, own in sorted(regions.items())
+        }
+
+    @property
+    def gaps(self) -> str:
+        """A message about the replicas that could not be compared, or ""."""
+        if not self.not_compared:
+            return ""
+        regions = _name_regions({each.region_id for each in self.not_compared})
+        return f"not all replicas of {regions} were compared: {self.not_compared[0].reason}"
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The result in a few messages, for the report of a backup."""
+        keys = sum(each.count for each in self.differences)
+        verdict = f"{keys:,} keys differ" if self.differences else "they agree"
+        note = f"the replicas of {self.regions:,} Regions were compared, and {verdict}"
+        return (note, self.gaps) if self.gaps else (note,)
+
+    def doubts(self, store_id: int) -> Iterator[UncoveredKeys]:
+        """Yield the key ranges in which a store's replica cannot be trusted."""
+        for each in self.differences:
+            if store_id in each.differing or not each.is_decided:
+                yield UncoveredKeys(each.keys, each.region_id, str(each))
+
+    def last_resort(self, store_id: int) -> KeySet:
+        """Return the keys for which any other store is a better source than this one."""
+        return KeySet.of(
+            each.keys
+            for each in self.differences
+            if store_id in each.differing and store_id != each.fullest
+        )
+
+
+def _name_regions(region_ids: set[int]) -> str:
+    return f"Region {min(region_ids)}" if len(region_ids) == 1 else f"{len(region_ids):,} Regions"
+
+
+def name_stores(store_ids: Iterable[int]) -> str:
+    """Return a phrase such as "store 1" or "stores 1, 4 and 5"."""
+    *first, last = map(str, sorted(store_ids))
+    return f"stores {', '.join(first)} and {last}" if first else f"store {last}"

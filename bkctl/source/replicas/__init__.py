@@ -1,0 +1,1 @@
+"""Compare the replicas of each Region among several stores."""

@@ -1,0 +1,209 @@
+"""Compare the replicas of every Region, in as many rounds of snapshots as that takes.
+
+A lagging replica first gets its missing Raft entries from the other stores, so that the replicas
+are at one index, where they must be equal. What is compared is the data visible at one timestamp,
+which neither GC nor compaction changes.
+
+Each Region is compared within one round. While ranges are screened by their digests, a running
+store's files are released as in a backup. The ranges that differ are therefore narrowed down in the
+next round, which also gives a replica that was at another index the time to catch up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.codec.tso import compose
+from bkctl.errors import LowSpaceError
+from bkctl.process.events import DoneRange, Listener, Routine
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.context import Reading, RunContext
+from bkctl.source.model.output import Output
+from bkctl.source.model.replica_check import Difference, ReplicaCheck, name_stores
+from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.source.replicas.replica_sets import ReplicaSet, replica_sets
+from bkctl.source.replicas.snapshots import SnapshotComparison, Verdict
+from bkctl.source.scan.renewal import STALLED, Renewals
+from bkctl.storage.url import StorageSpec, open_storage
+
+if TYPE_CHECKING:
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.model.request import SourceRequest
+
+_NOWHERE = StorageSpec("noop")
+# The number of rounds in which a running store's replica may catch up.
+_ATTEMPTS = 3
+_PROGRESS_SECONDS = 60.0
+
+
+def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaCheck:
+    """Compare the replicas of the request's keys among its stores, in snapshots of their own.
+
+    Raise the errors of opening the stores, and LowSpaceError if no snapshot lasts long enough.
+    """
+    context.notify(Routine("comparing the replicas of each Region"))
+    rounds = _Rounds(request, replace(context, listener=_Progress(context)))
+    renewals = Renewals(context.notify, has_plain_keys=False)
+    while left := rounds.left:
+        try:
+            despite_lost_readers(rounds.take, context.notify)
+        except LowSpaceError as e:
+            if not renewals.begin(str(e), has_progressed=rounds.left != left):
+                raise LowSpaceError(f"{e}; {STALLED}") from None
+    return rounds.result()
+
+
+class _Rounds:
+    """The keys that remain to be compared, and the findings so far."""
+
+    def __init__(self, request: SourceRequest, context: RunContext) -> None:
+        first, *others = (replace(e, borrows=True) for e in (request.source, *request.others))
+        self._request = replace(request, source=first, others=tuple(others))
+        self._context = context
+        self._unscreened, self._suspect = request.scope.asked, NO_KEYS
+        self._attempts = 0
+        self._regions: dict[int, bool] = {}
+        self._differences: list[Difference] = []
+        self._not_compared: list[UncoveredKeys] = []
+        self._dropped = 0
+
+    @property
+    def left(self) -> tuple[KeySet, KeySet] | None:
+        """The keys to screen and to narrow down, or None if the comparison is finished."""
+        return (self._unscreened, self._suspect) if self._unscreened or self._suspect else None
+
+    def result(self) -> ReplicaCheck:
+        """Return the findings."""
+        compared = sum(self._regions.values())
+        return ReplicaCheck(
+            compared,
+            len(self._regions) - compared,
+            tuple(sorted(self._differences, key=lambda each: each.keys.start_key)),
+            tuple(sorted(self._not_compared, key=lambda each: each.keys.start_key)),
+            self._dropped,
+        )
+
+    def take(self) -> None:
+        """Take new snapshots, and compare as much as they allow."""
+        request, context, started_at = self._request, self._context, time.time()
+        opening = partial(
+            open_request, request, context.executor, context.is_cancelled, context.notify
+        )
+        with contextlib.ExitStack() as stack:
+            opened = stack.enter_context(RenewableStores(opening))
+            scope = request.scope.of_version(opened.stores.ident.api_version)
+            wanted = build_plan_input(request, scope, 0, context.is_cancelled)
+            regions, stores = plan_and_check(opened, wanted).regions, opened.stores
+            is_live = any(source.is_live for source in stores.sources)
+            narrows = not (is_live and self._unscreened)
+            job = Reading(
+                request=request,
+                scope=replace(scope, start_ts=0, end_ts=_timestamp(request, stores, started_at)),
+                stores=stores,
+                store_id=0,
+                start_time=started_at,
+                keeps_files=narrows,
+            )
+            output = Output(stack.enter_context(open_storage(_NOWHERE)), _NOWHERE, "replicas")
+            staging = stack.enter_context(output.staging(request.source.work_dir))
+            comparison = SnapshotComparison(job, regions, context, output, staging)
+            sets = partial(replica_sets, stores, regions, is_raw=scope.has_plain_keys)
+            if self._unscreened:
+                self._screen(comparison, list(sets(self._unscreened & scope.asked)))
+            if narrows and self._suspect:
+                is_last = not is_live or self._attempts + 1 == _ATTEMPTS
+                self._narrow(comparison, list(sets(self._suspect)), stores, is_last=is_last)
+
+    def _screen(self, comparison: SnapshotComparison, sets: list[ReplicaSet]) -> None:
+        screened: list[KeyRange] = []
+        suspect = [each.keys for each in sets if each.absent]
+        for each in sets:
+            region_id = each.brange.region.id
+            self._regions[region_id] = self._regions.get(region_id, False) or len(each.views) > 1
+        try:
+            for each, agrees in comparison.screen(
+                [each for each in sets if len(each.views) > 1 and not each.absent]
+            ):
+                (screened if agrees else suspect).append(each.keys)
+            self._unscreened = NO_KEYS
+        finally:
+            self._unscreened -= KeySet.of((*screened, *suspect))
+            self._suspect |= KeySet.of(suspect)
+
+    def _narrow(
+        self,
+        comparison: SnapshotComparison,
+        sets: list[ReplicaSet],
+        stores: Stores,
+        *,
+        is_last: bool,
+    ) -> None:
+        done: list[KeyRange] = []
+        alone = (Verdict(each) for each in sets if len(each.views) < 2)
+        narrowed = comparison.narrow([each for each in sets if len(each.views) > 1])
+        in_regions = KeySet.of(each.keys for each in sets)
+        self._not_compared += (
+            UncoveredKeys(keys, 0, "the stores no longer have a replica of these keys")
+            for keys in (self._suspect - in_regions).ranges
+        )
+        self._suspect = in_regions
+        try:
+            for verdict in chain(alone, narrowed):
+                behind = (*verdict.unequal, *verdict.replicas.absent)
+                is_decided = all(each.is_decided for each in verdict.differences)
+                if is_last or not behind or (verdict.differences and is_decided):
+                    done.append(verdict.replicas.keys)
+                    self._record(verdict, [stores.sources[n].ident.store_id for n in behind])
+            self._attempts += 1
+        finally:
+            self._suspect -= KeySet.of(done)
+
+    def _record(self, verdict: Verdict, behind: list[int]) -> None:
+        region_id = verdict.replicas.brange.region.id
+        self._differences += verdict.differences
+        self._dropped += verdict.has_dropped
+        if behind:
+            why = (
+                f"the replica on {name_stores(behind)} is not at the same Raft index as the others"
+            )
+            self._not_compared.append(UncoveredKeys(verdict.replicas.keys, region_id, why))
+
+
+def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int:
+    """Return the request's end timestamp, or a later one if GC may have passed it."""
+    end_ts = request.scope.end_ts
+    if request.scope.is_raw:  # Compaction has dropped the pairs that were expired by the snapshot.
+        return max(end_ts, compose(int(time.time() * 1000)))
+    if request.gc_hold is not None and request.gc_hold.is_set:
+        return end_ts
+    point = stored_safe_point(stores)
+    if point is None:
+        point = compose(int(started_at * 1000))
+    return max(end_ts, point, request.gc_safe_point or 0)
+
+
+class _Progress(Listener):
+    """Logs the progress of a long comparison, which is no part of the command's own statistics."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._notify = context.notify
+        self._total = self._done = 0
+        self._logged_at = time.monotonic()
+
+    def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
+        self._total, self._done = total_ranges, 0
+
+    def range_done(self, worker: int, done: DoneRange) -> None:
+        self._done += 1
+        if time.monotonic() - self._logged_at >= _PROGRESS_SECONDS:
+            self._logged_at = time.monotonic()
+            self._notify(Routine(f"comparing replicas: {self._done:,} of {self._total:,} ranges"))

@@ -1,0 +1,116 @@
+"""Find the replicas of each key range that can be compared.
+
+Replicas that have applied a Region's Raft log up to the same index must have the same data. Any
+other replica may differ from them for good reasons, so it can only confirm what one of them has.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.regions.plan import BackupRange, Plan
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.source.model.key_coverage import limited_to
+from bkctl.source.plan.build_plan import plan_regions
+
+if TYPE_CHECKING:
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.cluster.stores import Stores
+    from bkctl.source.plan.build_plan import Regions
+
+
+class ReplicaSet(Struct, frozen=True):
+    """A key range, and the indexes of the stores with a replica of it.
+
+    - `level`: the most replicas that are at one Raft index.
+    - `others`: the replicas that are at another index.
+    - `absent`: the stores that belong to the Region, but have no intact replica of the range.
+    """
+
+    brange: BackupRange
+    level: tuple[int, ...]
+    others: tuple[int, ...] = ()
+    absent: tuple[int, ...] = ()
+
+    @property
+    def views(self) -> tuple[int, ...]:
+        """All stores that have a replica."""
+        return tuple(sorted((*self.level, *self.others)))
+
+    @property
+    def keys(self) -> KeyRange:
+        """The range as raw user keys."""
+        return KeyRange(self.brange.raw_start_key, self.brange.raw_end_key)
+
+
+def replica_sets(
+    stores: Stores, regions: Regions, wanted: KeySet, *, is_raw: bool
+) -> Iterator[ReplicaSet]:
+    """Yield the replicas of each Region's keys in `wanted`, without those known to be damaged."""
+    plan = plan_regions(replace(regions, assignment=None), (b"", b""), None, is_raw=is_raw)
+    statuses = [{each.region_id: each for each in own.replica_statuses} for own in stores.sources]
+    numbers = {source.ident.store_id: view for view, source in enumerate(stores.sources)}
+    findings = () if regions.assignment is None else regions.assignment.stores
+    damaged = [KeySet.of(e.keys for e in (*each.lost, *each.uncertain)) for each in findings]
+    for brange in limited_to(plan, wanted, is_raw).ranges:
+        selected = statuses[brange.view].get(brange.region.id)
+        peers = () if selected is None else selected.peer_ids
+        own = {
+            view: statuses[view].get(brange.region.id)
+            for store_id, _ in peers
+            if (view := numbers.get(store_id)) is not None
+        }
+        for piece, unusable in _by_damage(brange, damaged):
+            yield _replica_set(piece, own, unusable)
+
+
+def _by_damage(
+    brange: BackupRange, damaged: Sequence[KeySet]
+) -> Iterator[tuple[BackupRange, frozenset[int]]]:
+    """Split a range into pieces, each with the stores that are damaged in all of it."""
+    whole = KeyRange(brange.raw_start_key, brange.raw_end_key)
+    pieces: dict[frozenset[int], KeySet] = {frozenset(): KeySet((whole,))}
+    for view, keys in enumerate(damaged):
+        if own := keys.within(whole):
+            hit = {views | {view}: each & own for views, each in pieces.items()}
+            pieces = {views: each - own for views, each in pieces.items()} | hit
+    if len(pieces) == 1:
+        yield brange, frozenset()
+        return
+    for views, keys in pieces.items():
+        for piece in limited_to(Plan((brange,), (), ()), keys, brange.is_raw).ranges:
+            yield piece, views
+
+
+def _replica_set(
+    brange: BackupRange, statuses: dict[int, ReplicaStatus | None], damaged: frozenset[int]
+) -> ReplicaSet:
+    by_index: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
+    absent = []
+    for view, status in sorted(statuses.items()):
+        if view in damaged or (status is not None and status.role == "witness"):
+            continue
+        if status is not None and status.has_data and not status.trouble and _has(status, brange):
+            by_index[status.version, status.applied_to].append(view)
+        else:
+            absent.append(view)
+    newest_first = (by_index[index] for index in sorted(by_index, reverse=True))
+    level, *rest = sorted(newest_first, key=len, reverse=True) or [[]]
+    others = tuple(view for views in rest for view in views)
+    return ReplicaSet(brange, tuple(level), others, tuple(absent))
+
+
+def _has(status: ReplicaStatus, brange: BackupRange) -> bool:
+    reaches_end = not status.end_key or (bool(brange.end_key) and brange.end_key <= status.end_key)
+    return status.start_key <= brange.start_key and reaches_end
+
+
+def with_same_stores(sets: Sequence[ReplicaSet]) -> Iterator[list[ReplicaSet]]:
+    """Yield the runs of consecutive ranges whose replicas are on the same stores."""
+    return (list(run) for _, run in groupby(sets, key=lambda each: each.views))

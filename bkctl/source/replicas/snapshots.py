@@ -1,0 +1,182 @@
+"""Compare replicas in one set of store snapshots: by ranges, then by chunks, then by keys."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec import Struct, field, msgpack
+from msgspec.structs import asdict, replace
+
+from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError
+from bkctl.regions.plan import BackupRange, make_plan
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.source.dispatch.coalesce_ranges import as_one, join, members_of
+from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.source.dispatch.split_ranges import Sizes
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.key_coverage import Cover
+from bkctl.source.model.output import Output
+from bkctl.source.model.replica_check import Difference
+from bkctl.source.plan.build_plan import Regions, plan_store_reads
+from bkctl.source.replicas.dropped_tables import DroppedTables
+from bkctl.source.replicas.replica_sets import ReplicaSet, with_same_stores
+from bkctl.source.replicas.task import Detail, ReplicaSummary, ReplicaTask
+from bkctl.source.replicas.voting import Tally, differing_spans
+from bkctl.source.scan.snapshots import build_task, scan_once
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_T = TypeVar("_T")
+# These limit what the command holds in memory while it narrows differences down.
+_RANGES_AT_A_TIME, _SPANS_AT_A_TIME = 64, 8
+
+
+class Verdict(Struct, frozen=True):
+    """The result for one range.
+
+    `unequal` are the stores at another Raft index whose data differs, which proves nothing.
+    """
+
+    replicas: ReplicaSet
+    differences: tuple[Difference, ...] = ()
+    unequal: tuple[int, ...] = ()
+    has_dropped: bool = False
+
+
+class _Answers(Struct):
+    """By range and store index, the summaries and the messages about corruption.
+
+    `interruption` says why further summaries need new snapshots.
+    """
+
+    summaries: defaultdict[KeyRange, dict[int, ReplicaSummary]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
+    corrupt: defaultdict[KeyRange, dict[int, str]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
+    interruption: BkctlError | None = None
+
+
+class SnapshotComparison:
+    """Compares the replicas in the open stores of `job`, at its end timestamp.
+
+    Its generators raise LowSpaceError or ReaderLostError after their last result, if the snapshots
+    cannot be read any longer.
+    """
+
+    def __init__(
+        self, job: Reading, regions: Regions, context: RunContext, output: Output, staging: Path
+    ) -> None:
+        self._job, self._context = job, context
+        self._store_ids = [source.ident.store_id for source in job.stores.sources]
+        plan = make_plan(None, b"", b"", regions.region_map, job.scope.has_plain_keys)
+        _, reads = plan_store_reads(replace(plan, ranges=()), job)
+        self._sizes = [Sizes(each.files, each.blobs) for each in reads]
+        task = build_task(job, ReadPlan(plan, reads, Cover((), ())), output, staging)
+        self._task = ReplicaTask(**asdict(replace(task, decides_locks=False)))
+        covered = KeySet.of(_keys(each) for each in plan.ranges if not job.scope.is_raw)
+        self._dropped = DroppedTables(job.stores.sources, job.scope.end_ts, covered)
+
+    def screen(self, sets: Sequence[ReplicaSet]) -> Iterator[tuple[ReplicaSet, bool]]:
+        """Yield each range with whether all of its replicas have the same digest."""
+        joined: list[tuple[BackupRange, list[ReplicaSet]]] = []
+        for run in with_same_stores(sets):
+            view, members = run[0].views[0], iter(run)
+            ranges = [replace(each.brange, view=view) for each in run]
+            for each in join(ranges, self._sizes[view], self._context.executor.jobs_in(view)):
+                joined.append((as_one(each), list(islice(members, len(members_of(each))))))
+        answers = self._ask(Detail.RANGE, [(each, own[0].views) for each, own in joined])
+        for brange, own in joined:
+            summaries, corrupt = answers.summaries[_keys(brange)], answers.corrupt[_keys(brange)]
+            if len(summaries) + len(corrupt) == len(own[0].views):
+                agrees = not corrupt and len({e.chunks[0] for e in summaries.values()}) == 1
+                yield from ((each, agrees) for each in own)
+        if answers.interruption is not None:
+            raise answers.interruption
+
+    def narrow(self, sets: Sequence[ReplicaSet]) -> Iterator[Verdict]:
+        """Yield the verdict for each range, with the keys that differ."""
+        for batch in _batches(sets, _RANGES_AT_A_TIME):
+            answers = self._ask(Detail.CHUNKS, [(each.brange, each.views) for each in batch])
+            for each in batch:
+                summaries, corrupt = answers.summaries[each.keys], answers.corrupt[each.keys]
+                if len(summaries) + len(corrupt) == len(each.views):
+                    yield self._verdict(each, summaries, corrupt)
+            if answers.interruption is not None:
+                raise answers.interruption
+
+    def _verdict(
+        self, replicas: ReplicaSet, summaries: dict[int, ReplicaSummary], corrupt: dict[int, str]
+    ) -> Verdict:
+        brange, ids = replicas.brange, self._store_ids
+        unreadable = [
+            Difference(brange.region.id, replicas.keys, 0, (ids[view],), (), error=message)
+            for view, message in sorted(corrupt.items())
+        ]
+        level = tuple(view for view in replicas.level if view in summaries)
+        others = tuple(view for view in replicas.others if view in summaries)
+        if not level:
+            return Verdict(replicas, tuple(unreadable), others)
+        chunks = {view: each.chunks for view, each in summaries.items()}
+        tally = Tally(ReplicaSet(brange, level, others), ids, self._dropped.has)
+        spans = (
+            replace(brange, start_key=start[1:], end_key=end[1:])
+            for start, end in differing_spans(chunks, level, brange.data_end_key)
+        )
+        for batch in _batches(spans, _SPANS_AT_A_TIME):
+            kept = [each for each in batch if not self._dropped.has_all(_keys(each))]
+            tally.has_dropped |= len(kept) < len(batch)
+            answers = self._ask(Detail.KEYS, [(each, tuple(summaries)) for each in kept])
+            if answers.interruption is not None:
+                raise answers.interruption
+            for message in (e for own in answers.corrupt.values() for e in own.values()):
+                raise CorruptionError(message)
+            for each in kept:
+                tally.add({n: own.keys for n, own in answers.summaries[_keys(each)].items()})
+        unequal = (view for view in others if all(chunks[view] != chunks[n] for n in level))
+        differences = (*unreadable, *tally.differences())
+        return Verdict(replicas, differences, tuple(unequal), tally.has_dropped)
+
+    def _ask(self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]) -> _Answers:
+        """Have the workers summarize each range in each of its stores."""
+        ranges = [replace(brange, view=view) for brange, views in wanted for view in views]
+        answers = _Answers()
+        if not ranges:
+            return answers
+        ranges.sort(key=lambda each: (each.view, each.start_key))
+        task = replace(self._task, detail=detail)
+        result = scan_once(
+            self._job, task, ranges, self._context, lambda each: self._sizes[each.view].of(each)
+        )
+        if result.cancelled:
+            raise CancelledError(0)
+        for content in result.contents:
+            summary = msgpack.decode(content.digest, type=ReplicaSummary)
+            answers.summaries[content.keys][summary.view] = summary
+        for failure in result.failures:
+            brange, message = failure.backup_range, failure.message
+            if failure.kind == LowSpaceError.kind:
+                answers.interruption = LowSpaceError(message)
+            elif failure.is_host_lost:
+                answers.interruption = ReaderLostError(message)
+            elif failure.kind == CorruptionError.kind:
+                answers.corrupt[_keys(brange)][brange.view] = message
+            else:
+                error = failure.host_error or BkctlError
+                raise error(f"cannot compare the replicas of Region {brange.region.id}: {message}")
+        return answers
+
+
+def _keys(brange: BackupRange) -> KeyRange:
+    return KeyRange(brange.raw_start_key, brange.raw_end_key)
+
+
+def _batches(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
+    left = iter(items)
+    while batch := list(islice(left, size)):
+        yield batch

@@ -1,0 +1,148 @@
+"""Decide, key by key, which replicas differ from the majority, and group the keys into ranges."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
+
+from msgspec import Struct, field
+
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.source.model.replica_check import Difference, DifferingKey, StoredVersion
+from bkctl.source.replicas.replica_sets import ReplicaSet
+from bkctl.source.replicas.task import Chunk, KeyState
+from bkctl.tidb.tablecodec import table_of
+
+_EXAMPLES = 3
+# Beyond this many differences in one Region, those in one table are joined.
+_MOST_PER_REGION = 64
+
+
+def differing_spans(
+    chunks: Mapping[int, Sequence[Chunk]], level: Sequence[int], upper: bytes
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the data key ranges in which the replicas `level` differ, given each store's `chunks`.
+
+    No store has more than one chunk of data in such a range.
+    """
+    spans = [
+        {
+            (chunk.start, end, chunk.digest)
+            for chunk, end in zip(own, (*(each.start for each in own[1:]), upper), strict=True)
+        }
+        for own in (chunks[view] for view in level)
+    ]
+    agreed = {start: end for start, end, _ in set.intersection(*spans)}
+    cuts = sorted({chunk.start for own in chunks.values() for chunk in own})
+    agreed_until = b""
+    for start, end in pairwise((*cuts, upper)):
+        agreed_until = agreed.get(start, agreed_until)
+        if start >= agreed_until:
+            yield start, end
+
+
+class _Run(Struct):
+    """Consecutive differing keys of one table with the same verdict, by store index."""
+
+    first: bytes
+    last: bytes
+    differing: frozenset[int]
+    majority: frozenset[int]
+    count: int = 0
+    examples: list[DifferingKey] = field(default_factory=list)
+    newest: Counter[int] = field(default_factory=Counter)
+
+
+class Tally:
+    """Collects the differing keys of one range, which must arrive in order.
+
+    `has_dropped` says that keys of dropped tables or indexes differ, which is no finding.
+    """
+
+    def __init__(
+        self, replicas: ReplicaSet, store_ids: Sequence[int], is_dropped: Callable[[bytes], bool]
+    ) -> None:
+        self._replicas, self._store_ids, self._is_dropped = replicas, store_ids, is_dropped
+        self._runs: list[_Run] = []
+        self.has_dropped = False
+
+    def add(self, listed: Mapping[int, Sequence[KeyState]]) -> None:
+        """Compare the stores' lists of the keys in one span."""
+        level = self._replicas.level
+        sets = [set(listed[view]) for view in level]
+        unequal = {each.key for each in set.union(*sets) - set.intersection(*sets)}
+        states = {
+            view: {each.key: each for each in own if each.key in unequal}
+            for view, own in listed.items()
+        }
+        for key in sorted(unequal):
+            nothing = KeyState(key)
+            own = {view: each.get(key, nothing) for view, each in states.items()}
+            if len({own[view].shown for view in level}) == 1:
+                continue
+            raw_key = key[1:] if self._replicas.brange.is_raw else decode_data_key(key)
+            if self._is_dropped(raw_key):
+                self.has_dropped = True
+            else:
+                self._note(raw_key, own)
+
+    def _note(self, raw_key: bytes, states: Mapping[int, KeyState]) -> None:
+        level = self._replicas.level
+        majority = _majority(states, level)
+        differing = frozenset(level) - majority
+        run = self._runs[-1] if self._runs else None
+        has_room = len(self._runs) < _MOST_PER_REGION
+        if (
+            run is None
+            or table_of(run.last) != table_of(raw_key)
+            or (run.differing != differing and has_room)
+        ):
+            self._runs.append(run := _Run(raw_key, raw_key, differing, majority))
+        run.last, run.count = raw_key, run.count + 1
+        run.differing |= differing
+        run.majority = (run.majority | majority) - run.differing
+        newest = max(states[view].newest_ts for view in level)
+        run.newest.update(view for view in level if states[view].newest_ts == newest)
+        if len(run.examples) < _EXAMPLES:
+            versions = (
+                StoredVersion(self._store_ids[view], own.commit_ts, own.checksum, own.lock_ts)
+                for view, own in sorted(states.items())
+                if view in level or view in majority
+            )
+            run.examples.append(DifferingKey(raw_key, tuple(versions)))
+
+    def differences(self) -> Iterator[Difference]:
+        """Yield the differences, in key order."""
+        ids, level = self._store_ids, self._replicas.level
+        for run in self._runs:
+            is_decided = bool(run.majority.intersection(level))
+            yield Difference(
+                self._replicas.brange.region.id,
+                KeyRange(run.first, run.last + b"\0"),
+                run.count,
+                tuple(sorted(ids[view] for view in run.differing)),
+                tuple(sorted(ids[view] for view in run.majority)) if is_decided else (),
+                tuple(run.examples),
+                0 if is_decided else ids[run.newest.most_common(1)[0][0]],
+            )
+
+
+def _majority(states: Mapping[int, KeyState], level: Sequence[int]) -> frozenset[int]:
+    """Return the stores that agree on a key, if they are more than half of those with a vote.
+
+    A replica at another Raft index has a vote only for the newest record among `level`. If it has
+    an older one, it may merely not have received the write that another replica has lost.
+    """
+    newest = max(states[view].newest_ts for view in level)
+    known = {states[view].shown for view in level}
+    voters = {
+        view: state.shown
+        for view, state in states.items()
+        if view in level or (0 < newest == state.newest_ts and state.shown in known)
+    }
+    winner, votes = Counter(voters.values()).most_common(1)[0]
+    if votes * 2 <= len(voters):
+        return frozenset()
+    return frozenset(view for view, shown in voters.items() if shown == winner)
