@@ -209,6 +209,7 @@ class Source:
         self.damage = snapshot.damage
         self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
+        self.ingest_history = snapshot.ingest_history
         self.unknown_files, self.blob_files = snapshot.unknown_files, snapshot.blob_files
         try:
             self.warnings = check_lost_folder(

@@ -10,8 +10,9 @@ All other keys are compared with the base backup. Timestamps are sufficient if:
 The last two are checked against the store state recorded with the base backup
 (`bkctl.store.format.version_state`). All SST files of that state must still exist, because a
 compaction leaves no trace of deletes. New files must be small enough to inspect. A new record with
-an old commit timestamp disqualifies its key, and so does a RocksDB delete. The record that was
-newest at the base backup must still exist with the same sequence number.
+an old commit timestamp disqualifies its key, and so does a RocksDB delete. So does a default CF
+file that was ingested over the key. The record that was newest at the base backup must still exist
+with the same sequence number.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
+from bkctl.store.format.ingest_history import StoreMark
 from bkctl.store.format.manifest import outline
 from bkctl.store.format.version_state import FAMILY, Newest
 from bkctl.store.open_store import Source
@@ -124,6 +127,7 @@ def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -
         if any(map(partial(_has_range_deletions, source), new_files)):
             return None
         spans = list(source.moves_since(base_lineage) or ())
+        spans += _ingested_values(source, StoreMark.of(base_lineage))
         has_base_newest_record = not base_lineage.newest.sequence
         for file in new_files:
             for columns in _read_record_batches(source, file):
@@ -140,6 +144,17 @@ def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -
     if len(spans) > _MAX_SEPARATE_SPANS:
         spans = [(min(spans)[0], max(span[1] for span in spans))]
     return KeySet.of(_raw_range(*span) for span in spans)
+
+
+def _ingested_values(source: Source, mark: StoreMark) -> list[Span]:
+    """Return the key ranges of the default CF files that the store has ingested after `mark`."""
+
+    def is_ingested(file: LiveFile) -> bool:
+        with source.open_live(file) as reader:
+            return EXTERNAL_VERSION in SstReader(reader, file.name, ingested=True).properties.user
+
+    files = filter(is_ingested, filter(mark.may_have_ingested, source.live_files()))
+    return source.ingest_history.since(mark, files).spans
 
 
 def _has_range_deletions(source: Source, file: LiveFile) -> bool:

@@ -13,6 +13,7 @@ from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.mvcc.entries.accounting import Accounting, raw_key_lengths
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.version_batch import decode_timestamps
 
 BATCH_LIMIT = 1024
 
@@ -97,11 +98,12 @@ class EntryBatch(Struct):
         self.size += len(segment)
 
     def add_keys_to(self, key_sum: KeySum) -> None:
-        """Add the versioned keys in this batch to `key_sum`, an
-        order-independent digest of keys.
-        """
+        """Add the versions in this batch, which must be puts, to an order-independent digest."""
         for segment in self.segments:
-            key_sum.add(segment.keys)
+            keys, long_rows = segment.keys, np.flatnonzero(segment.is_long)
+            start_ts = decode_timestamps(segment.default_keys)
+            numbers = key_sum.version_numbers(keys, segment.short_values, long_rows, start_ts)
+            key_sum.add_selected(keys, numbers)
 
 
 def account_long(accounting: Accounting, default_keys: ByteStrings, values: ByteStrings) -> None:

@@ -2,6 +2,10 @@
 
 Each key is hashed to two 64-bit numbers, which are summed over the set modulo 2^64. The digest of
 the union of two disjoint sets is thus the sum of their digests, so ranges can be combined.
+
+The hash of a version also covers what its write record shows to a reader: the inlined value, or the
+start timestamp that locates the value in the default CF. It leaves out the other fields, because
+TiKV adds rollback flags and GC fences to existing records.
 """
 
 from __future__ import annotations
@@ -11,9 +15,12 @@ from collections.abc import Iterable
 
 import numpy as np
 from msgspec import Struct
+from xxhash import xxh3_64_intdigest
 
-from bkctl.codec.strings import U64, ByteStrings, Mask, transposed
+from bkctl.codec.strings import I64, U64, ByteStrings, Mask, gather, prefix_masks, transposed
 from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps
+from bkctl.mvcc.format.write import PUT
 
 SIZE = 16
 SEGMENT_KEYS = 1 << 16
@@ -22,12 +29,15 @@ _LARGE_SEGMENT_KEYS = 1 << 22
 _MAX_START_BYTES = 384  # A segment's first key is stored in the report, so it must be short.
 _MASK = (1 << 64) - 1
 _PURPOSE = b"bkctl key sum"
+# Values up to this length are hashed together, in pieces that fit the CPU cache.
+_SHORT, _CACHED, _WORD = 256, 128 << 10, 4
 
 
 class KeySum:
     """An order-independent digest of a set of keys, which is built incrementally.
 
-    If a secret is passed, the digest is keyed with that secret.
+    If a secret is passed, the digest is keyed with that secret. `has_imports` says whether a hashed
+    version refers to the default CF and starts at its commit timestamp, as only imported ones do.
     """
 
     def __init__(self, secret: bytes = b"") -> None:
@@ -38,6 +48,9 @@ class KeySum:
         seeds = hashlib.blake2b(digest_size=40, key=secret, person=_PURPOSE).digest()
         self._seeds = np.frombuffer(seeds, "<u8") | np.uint64(1)
         self._sums = [0, 0]
+        weights = hashlib.shake_256(seeds).digest(8 * (_SHORT // _WORD + 2))
+        self._weights = np.frombuffer(weights, "<u8")
+        self.has_imports = False
 
     def add(self, keys: ByteStrings) -> None:
         """Add keys in any order; each key must be added only once."""
@@ -64,6 +77,62 @@ class KeySum:
             state = mixed if at < shortest else np.where(keys.lengths > at, mixed, state)
         return np.broadcast_to(state, len(keys))
 
+    def pair_numbers(self, keys: ByteStrings, values: ByteStrings) -> U64:
+        """Return a 64-bit hash of each key together with its value."""
+        numbers = self._value_numbers(values)
+        numbers += self.numbers(keys)
+        return numbers
+
+    def version_numbers(
+        self,
+        keys: ByteStrings,
+        short_values: ByteStrings,
+        long_rows: I64,
+        start_ts: U64,
+        is_put: Mask | None = None,
+    ) -> U64:
+        """Return a 64-bit hash of each version.
+
+        The versions at `long_rows` have an empty short value, and the timestamps `start_ts`.
+        `is_put` is needed unless all versions are puts.
+        """
+        numbers = self.pair_numbers(keys, short_values)
+        if len(long_rows):
+            numbers[long_rows] += start_ts * (self._weights[-1] | np.uint64(1))
+            is_imported = start_ts == decode_timestamps(keys.take(long_rows))
+            if is_put is not None:
+                is_imported &= is_put[long_rows]
+            self.has_imports |= bool(is_imported.any())
+        return numbers
+
+    def record_numbers(self, keys: ByteStrings, records: WriteRecords) -> U64:
+        """Return the result of `version_numbers` for parsed write records."""
+        long_rows = np.flatnonzero(records.short_lengths < 0)
+        short = ByteStrings(records.data, records.short_starts, records.short_lengths.clip(0))
+        start_ts = records.start_ts(long_rows)
+        return self.version_numbers(keys, short, long_rows, start_ts, records.types == PUT)
+
+    def _value_numbers(self, values: ByteStrings) -> U64:
+        """Return a hash of each value that does not depend on the others in the batch."""
+        lengths, weights = values.lengths, self._weights
+        numbers: U64 = lengths.astype(np.uint64) * weights[-2]
+        if (longest := int(lengths.max(initial=0))) > _SHORT:
+            is_long, seed = lengths > _SHORT, int(weights[0])
+            hashes = [xxh3_64_intdigest(each, seed) for each in values.take(is_long).views()]
+            numbers[is_long] = np.array(hashes, np.uint64)
+            numbers[~is_long] = self._value_numbers(values.take(~is_long))
+        elif longest:
+            # A weighted sum of 32-bit words; with 64-bit words, changed high bits could cancel out.
+            width, data = longest + -longest % _WORD, values.data
+            if int(values.starts.max()) + width > len(data):
+                data = np.concatenate((data, np.zeros(width, np.uint8)))
+            masks, step = prefix_masks(width), _CACHED // width
+            for first in range(0, len(values), step):
+                rows = gather(data, values.starts[first : first + step], width)
+                rows &= masks(lengths[first : first + step])
+                numbers[first : first + step] += rows.view("<u4") @ weights[: width // _WORD]
+        return numbers
+
     def add_numbers(self, numbers: U64) -> None:
         """Add keys to the digest, given as the 64-bit hashes that the `numbers` method returned."""
         first, second, last = self._seeds[2:]
@@ -74,9 +143,9 @@ class KeySum:
             self._sums[number] = (self._sums[number] + int(np.add.reduce(mixed))) & _MASK
 
     def add_versions(self, numbers: U64, is_put: Mask, is_delete: Mask) -> None:
-        """Add the puts and deletes among versions, given the hashes of all their keys.
+        """Add the puts and deletes among versions, given the hashes of all of them.
 
-        A put counts as its key, and a delete differs from a put of the same key.
+        A put counts as its hash, and a delete differs from a put with the same hash.
         """
         self.add_numbers(numbers[is_put])
         self.add_numbers(~numbers[is_delete])

@@ -52,7 +52,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.entries.key_digest import KeySum, add_digests
 from bkctl.mvcc.format.keys import TS_SIZE
-from bkctl.mvcc.format.version_batch import check_types, decode_timestamps
+from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.process import heartbeat
@@ -61,6 +61,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.store.db.database import Database
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.decoded_blocks import KIND_BITS, UnreadableError, records
+from bkctl.store.scan.table_cache import Tables
 
 MAX_HELD_BYTES = 24 << 20
 """The most memory for changed records that are held until they are known to be all changes."""
@@ -76,7 +77,7 @@ _READ_BYTES = 1 << 20
 _KIND_MASK, _VALUE = np.uint64((1 << KIND_BITS) - 1), 1
 _ID_SIZE = 12
 # A scan of all records follows, and reports the error or reads the files through RocksDB.
-_NOT_PROVABLE = (UnreadableError, CorruptionError, StorageError, OSError)
+NOT_PROVABLE = (UnreadableError, CorruptionError, StorageError, OSError)
 
 Batch = tuple[ByteStrings, ByteStrings]
 
@@ -116,12 +117,14 @@ class Additions(Struct, frozen=True):
     - `newest_ts`: the highest commit timestamp that was read.
     - `history`: if there are changes, the digest of all puts and deletes in the backup's time
       range, including those that a later one replaces.
+    - `has_imports`: whether one of those is an imported version with a default CF value.
     """
 
     changes: Batch | None
     state: FileState | None
     newest_ts: int = 0
     history: bytes = b""
+    has_imports: bool = False
 
 
 class RangeFileReader:
@@ -152,7 +155,7 @@ class RangeFileReader:
             for columns in self._read(overlay):
                 found.add(columns)
             return self._with_overlay(replace(state, bulk=self._identify(bulk)), overlay, found)
-        except _NOT_PROVABLE:
+        except NOT_PROVABLE:
             return None
 
     def find_additions(self, earlier: FileState, since: int) -> Additions | None:
@@ -181,13 +184,14 @@ class RangeFileReader:
             picker, changes, history = Picker(since, self._end_ts), None, KeySum(self._secret)
             if (batch := found.changes()) is not None and (shown := picker.pick(*batch)):
                 changes = shown.keys, shown.values
-                types = check_types(batch[1])
-                history.add_versions(history.numbers(batch[0]), types == PUT, types == DELETE)
+                writes = WriteRecords.read(batch[1])
+                numbers = history.record_numbers(batch[0], writes)
+                history.add_versions(numbers, writes.types == PUT, writes.types == DELETE)
             if picker.has_fenced:
                 return None  # a GC fence removes a key without a delete
             state = None if picker.has_later_fence else self._with_overlay(earlier, overlay, found)
-            return Additions(changes, state, found.newest_ts, history.digest())
-        except _NOT_PROVABLE:
+            return Additions(changes, state, found.newest_ts, history.digest(), history.has_imports)
+        except NOT_PROVABLE:
             return None
 
     def _with_overlay(
@@ -227,19 +231,24 @@ class RangeFileReader:
         return 0 < max_ts <= self._end_ts
 
     def _read(self, files: Iterable[LiveFile]) -> Iterator[Columns]:
-        """Yield all records of the files in the range, including hidden ones and deletes."""
-        tables = self._database.tables(_FAMILY)
-        for file in files:
-            first, stop = tables.open(file).blocks(self._lower, self._upper)
-            while first < stop:
-                heartbeat.beat()
-                blocks = tables.open(file).read(first, stop, _READ_BYTES)
-                first += len(blocks)
-                columns = records([blocks])
-                start = bisect_left(columns.keys, self._lower)
-                if start < (end := bisect_left(columns.keys, self._upper, start)):
-                    yield columns.slice(start, end)
-            tables.open(file).forget()
+        return file_records(self._database.tables(_FAMILY), files, self._lower, self._upper)
+
+
+def file_records(
+    tables: Tables, files: Iterable[LiveFile], lower: bytes, upper: bytes
+) -> Iterator[Columns]:
+    """Yield all records of the files in `[lower, upper)`, including hidden ones and deletes."""
+    for file in files:
+        first, stop = tables.open(file).blocks(lower, upper)
+        while first < stop:
+            heartbeat.beat()
+            blocks = tables.open(file).read(first, stop, _READ_BYTES)
+            first += len(blocks)
+            columns = records([blocks])
+            start = bisect_left(columns.keys, lower)
+            if start < (end := bisect_left(columns.keys, upper, start)):
+                yield columns.slice(start, end)
+        tables.open(file).forget()
 
 
 def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
@@ -282,9 +291,8 @@ class _Overlay:
         if int(columns.keys.lengths.min()) < TS_SIZE:
             raise CorruptionError("a key in the write column family has no timestamp")
         sequences = columns.trailers >> np.uint64(KIND_BITS)
-        # A copy of the store can reuse a sequence number, so the record's size counts too.
-        numbers = self.later.numbers(columns.keys) ^ columns.trailers
-        numbers += columns.values.lengths.astype(np.uint64) << np.uint64(48)
+        # Records share sequence number 0 in the last level, and a copy of the store reuses others.
+        numbers = self.later.pair_numbers(columns.keys, columns.values) ^ columns.trailers
         is_earlier = sequences <= self._sequence
         self.earlier.add_numbers(numbers[is_earlier])
         self.later.add_numbers(numbers[~is_earlier])

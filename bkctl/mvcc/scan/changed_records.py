@@ -5,16 +5,17 @@
     result        b@7  c@9  D@5  e@3     puts that differ, and a delete for each removed key
 
 Timestamps alone do not show when a record arrived or whether a key was deleted: GC removes deletes
-along with the deleted versions, and imports add rows with old timestamps. Keys are therefore
-compared including their timestamps, which identify each version. The delete for a removed key gets
-the timestamp of the chain's version plus one, so that any later commit supersedes it.
+along with the deleted versions, and imports add rows with old timestamps. An import can even
+replace a version under its timestamp. Keys are therefore compared including their timestamps and a
+hash of their records. The delete for a removed key gets the timestamp of the chain's version plus
+one, so that any later commit supersedes it. A replaced version keeps its timestamp, because every
+reader of a chain prefers the newer backup.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from typing import Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -24,8 +25,9 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError, NoBaseError, StorageError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts, encode_ts
-from bkctl.mvcc.format.version_batch import VersionKeys
+from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords
 from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.mvcc.scan.changed_values import RecordSource, ValueComparison
 from bkctl.mvcc.scan.raw_scan import is_deletion
 
 MIN_BATCH_RECORDS = 4096
@@ -37,29 +39,25 @@ VisibleBatches = Iterator[tuple[ByteStrings, ByteStrings]]
 """Batches of the keys and records that are visible in a store's snapshot, in key order."""
 
 
-class RecordSource(Protocol):
-    """A scan that returns all key versions in a backup chain, in batches and in key order."""
-
-    def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next batch of versioned keys and their stored values, or None at the end."""
-
-
 class Form(Struct, frozen=True):
     """Callbacks that let one comparison handle both transactional and RawKV records.
 
     - `is_put`: takes a batch of stored records, and returns for each whether it is a put.
     - `deletion`: takes a timestamp, and returns a stored record that marks a key as deleted.
+    - `numbers`: takes a digest, keys and their stored records, and returns a hash of each version.
     """
 
     is_put: Callable[[ByteStrings], Mask]
     deletion: Callable[[int], bytes]
+    numbers: Callable[[KeySum, ByteStrings, ByteStrings], U64]
 
 
 WRITES = Form(
     lambda values: values.data.take(values.starts) == PUT,
     lambda ts: bytes([DELETE]) + encode_uvarint(ts),
+    lambda sums, keys, values: sums.record_numbers(keys, WriteRecords.read(values)),
 )
-RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02")
+RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02", KeySum.pair_numbers)
 """The record format of RawKV API V2."""
 
 
@@ -67,7 +65,12 @@ class ChangedRecords:
     """A scan of the records that differ between a store and a backup chain."""
 
     def __init__(
-        self, visible: VisibleBatches, chain: RecordSource, form: Form, visible_keys: KeySum
+        self,
+        visible: VisibleBatches,
+        chain: RecordSource,
+        form: Form,
+        visible_keys: KeySum,
+        long_values: ValueComparison | None = None,
     ) -> None:
         """Prepare to compare a store with the earlier backups (the backup chain) of the same key
         range.
@@ -75,11 +78,12 @@ class ChangedRecords:
         - `visible`: batches of the keys and records that are visible in the store.
         - `chain`: a scan of the records in the backup chain.
         - `form`: how to recognize puts and build deletes in this record format.
-        - `visible_keys`: a digest to which the key of every visible put is added.
+        - `visible_keys`: a digest to which every visible put is added.
+        - `long_values`: compares the default CF values too, if they may have been replaced.
         """
         self._ours = _StoreSide(visible, form, visible_keys)
         self._theirs = _ChainSide(chain, form, visible_keys)
-        self._form = form
+        self._form, self._long_values = form, long_values
         self.has_removed = False
         """Whether the store no longer shows some version that the chain shows."""
 
@@ -115,15 +119,20 @@ class ChangedRecords:
         - `deleted`: for each user key that the earlier backups delete, the delete's versioned key.
         """
         rows, others = _unmatched_rows(ours, theirs)
-        visible = dict(
-            zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True)
+        known = dict(
+            zip(theirs.strings.take(others).tolist(), theirs.numbers[others].tolist(), strict=True)
         )
-        known = set(theirs.strings.take(others).tolist())
-        new = visible.keys() - known
-        changed = {key[:-TS_SIZE]: key for key in new}
-        found = [(key, visible[key]) for key in new]
+        visible = ours.strings.take(rows).tolist()
+        pairs = zip(visible, ours.numbers[rows].tolist(), strict=True)
+        rows = rows[np.array([known.get(key) != number for key, number in pairs], np.bool_)]
+        if self._long_values is not None and len(rows) < len(values):
+            same = np.delete(np.arange(len(values)), rows)
+            differing = self._long_values.differing(ours.strings.take(same), values.take(same))
+            rows = np.concatenate((rows, same[differing]))
+        found = list(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
+        changed = {key[:-TS_SIZE]: key for key, _ in found}
         replaced = {key: deleted[key] for key in deleted.keys() & changed.keys()}
-        for key in known - visible.keys():
+        for key in known.keys() - visible:
             self.has_removed = True
             user_key, ts = key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])
             if user_key in changed:
@@ -141,7 +150,7 @@ class ChangedRecords:
 
 
 class _Keys(Struct):
-    """Sorted keys with a 64-bit hash of each."""
+    """Sorted keys with a 64-bit hash of each key and its record."""
 
     strings: ByteStrings
     numbers: U64
@@ -214,7 +223,7 @@ class _StoreSide:
         """Refill the buffer if it is empty, and return whether it has records."""
         if not len(self._values) and (read := next(self._visible, None)) is not None:
             keys, self._values = read
-            self._keys = _Keys(keys, self._sum.numbers(keys))
+            self._keys = _Keys(keys, self._form.numbers(self._sum, keys, self._values))
             self._sum.add_selected(keys, self._keys.numbers, self._form.is_put(self._values))
             self.reached = keys[len(keys) - 1][:-TS_SIZE]
         return len(self._values) > 0
@@ -246,21 +255,25 @@ class _ChainSide:
         if len(self._keys.strings) or self._deleted:
             return True
         try:
-            read = self._records.take()
+            if (read := self._records.take()) is None:
+                return False
+            self._buffer(*read)
         except (CorruptionError, StorageError) as e:
             raise NoBaseError(f"the base backup cannot be read: {e}") from None
-        if read is None:
-            return False
-        keys, values = read
+        return self.fill()
+
+    def _buffer(self, keys: ByteStrings, values: ByteStrings) -> None:
         is_new = VersionKeys.read(keys, self.reached).is_new
         # Only a key's newest version matters, and it is visible if it is a put.
         is_put = self._form.is_put(values)
         is_visible = is_new & is_put
         visible = keys if is_visible.all() else keys.thinned(np.flatnonzero(is_visible)).packed()
-        self._keys = _Keys(visible, self._sum.numbers(visible))
+        self._keys = _Keys.none()
+        if len(visible):
+            numbers = self._form.numbers(self._sum, visible, values.take(is_visible))
+            self._keys = _Keys(visible, numbers)
         self._deleted = keys.take(np.flatnonzero(is_new & ~is_put)).tolist()
         self.reached = keys[len(keys) - 1][:-TS_SIZE]
-        return self.fill()
 
     def take(self, bound: bytes) -> tuple[_Keys, dict[bytes, bytes]]:
         """Remove and return the earlier backups' buffered keys, up to and including the key

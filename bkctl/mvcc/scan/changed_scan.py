@@ -9,8 +9,10 @@ Each segment of a range (`bkctl.mvcc.scan.changed_segments`) is read in the firs
     chain    the store and the chain   always (`bkctl.mvcc.scan.changed_records`)
 
 The first two prove that the store at the chain's end timestamp still shows the chain's versions, so
-that the changes are the versions committed since. A digest depends only on the keys and their
-timestamps, so it also holds for another replica, and after a compaction.
+that the changes are the versions committed since. A digest depends only on the keys, their
+timestamps and what their write records show, so it also holds for another replica, and after a
+compaction. It does not cover the default CF. Where a value there may have been replaced
+(`bkctl.mvcc.scan.changed_values`), only the last way applies.
 
 The first way does not read the versions that its changes replace, so it cannot remove them from the
 digest. It adds to the digest instead, which then covers a history:
@@ -35,6 +37,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum, SegmentBudget, SegmentSums, add_digests
+from bkctl.mvcc.format.version_batch import WriteRecords
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.changed_files import (
     MAX_HELD_BYTES,
@@ -43,13 +46,21 @@ from bkctl.mvcc.scan.changed_files import (
     RangeFileReader,
     held_size,
 )
-from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, RecordSource
+from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords
 from bkctl.mvcc.scan.changed_segments import Segment, with_ends
+from bkctl.mvcc.scan.changed_values import (
+    Doubt,
+    RecordSource,
+    ValueComparison,
+    find_doubt,
+    may_have_backdated_values,
+)
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.mvcc.scan.visible_versions import DecidedKeys, Picker
 from bkctl.store.db.database import Database
+from bkctl.store.format.ingest_history import StoreMark
 
 _ANY_TIME = 1
 # GC affects some key ranges of a store and not others, so past successes earn limited credit.
@@ -73,6 +84,12 @@ class Recorder(Struct):
     records_files: bool
     has_decided: bool = False
 
+    @property
+    def mark(self) -> StoreMark | None:
+        """The store's position, from which the next backup looks for ingested files."""
+        history = self.database.ingest_history if self.records_files else None
+        return None if history is None else history.mark
+
     def write_cf_is_complete(self, lower: bytes, upper: bytes) -> bool:
         """Return whether the write CF has every commit that the backup includes in a key range."""
         return not (self.has_decided and self.database.scan("lock", lower, upper).take(1))
@@ -91,7 +108,7 @@ class Recorder(Struct):
             files = None
             if records_files and self.write_cf_is_complete(each.start, end):
                 files = self.files(each.start, end).record(picker.newest_ts)
-            yield replace(each, files=files)
+            yield replace(each, files=files, has_imports=sums.has_imports)
 
 
 class _Credit(Struct):
@@ -111,12 +128,14 @@ class _Credit(Struct):
 class Chain(Struct):
     """The earlier backups with which a store is compared, which end at `end_ts`.
 
-    `scan` starts a scan of their records in a data key range. Digests of a history have their own
-    credit, because GC invalidates them sooner than the others.
+    `scan` starts a scan of their write records in a data key range, and `scan_values` one of their
+    default CF. Digests of a history have their own credit, because GC invalidates them sooner than
+    the others.
     """
 
     end_ts: int
     scan: Callable[[bytes, bytes], RecordSource]
+    scan_values: Callable[[bytes, bytes], RecordSource]
     credit: _Credit = field(default_factory=_Credit)
     history_credit: _Credit = field(default_factory=_Credit)
 
@@ -134,13 +153,15 @@ class ChangedScanner(EntryScanner):
         earlier: tuple[Segment, ...],
         upper: bytes,
         progress: Callable[[], None],
+        mark: StoreMark | None,
     ) -> None:
         """Prepare to scan the segments that the last backup recorded, up to the data key `upper`.
 
-        `progress` is called for each batch that is read, and raises to cancel the scan.
+        `progress` is called for each batch that is read, and raises to cancel the scan. `mark`
+        is this store's position when the last backup read the segments from it, if it did.
         """
         super().__init__(recorder.database, earlier[0].start, upper, _ANY_TIME, recorder.end_ts)
-        self._changes = _SegmentChanges(recorder, chain, progress)
+        self._changes = _SegmentChanges(recorder, chain, progress, mark)
         self._writes = _Batches(self._changes.scan(earlier, upper))
         self.segments = self._changes.segments
 
@@ -162,8 +183,11 @@ class _Batches(Struct):
 class _SegmentChanges:
     """Finds the changed records of each segment, and collects the segments for the next backup."""
 
-    def __init__(self, recorder: Recorder, chain: Chain, progress: Callable[[], None]) -> None:
+    def __init__(
+        self, recorder: Recorder, chain: Chain, progress: Callable[[], None], mark: StoreMark | None
+    ) -> None:
         self._recorder, self._chain, self._progress = recorder, chain, progress
+        self._mark = mark
         self.decider: Decider | None = None
         self.segments: list[Segment] = []
         self.newest_ts = 0
@@ -171,15 +195,16 @@ class _SegmentChanges:
     def scan(self, earlier: tuple[Segment, ...], upper: bytes) -> Iterator[Batch]:
         """Yield the changed keys and their write records, in key order."""
         recorder = self._recorder
-        for number, (segment, end) in enumerate(with_ends(earlier, upper)):
+        for number, (recorded, end) in enumerate(with_ends(earlier, upper)):
             self._progress()
-            found = None
+            doubt, found = self._doubt(recorded, end), None
+            segment = Segment(recorded.start) if _is_affected(recorded, doubt) else recorded
             if segment.files is not None and recorder.write_cf_is_complete(segment.start, end):
                 files = recorder.files(segment.start, end)
                 found = files.find_additions(segment.files, self._chain.end_ts)
             if found is None:
                 budget = recorder.budget.without(len(self.segments) + len(earlier) - number - 1)
-                sums, picker = yield from self._read(segment, end, budget)
+                sums, picker = yield from self._read(segment, end, budget, doubt)
                 self.segments += recorder.describe(sums, end, picker)
                 newest_ts = picker.newest_ts
             else:
@@ -189,8 +214,17 @@ class _SegmentChanges:
                     yield found.changes
             self.newest_ts = max(self.newest_ts, newest_ts)
 
+    def _doubt(self, segment: Segment, end: bytes) -> Doubt:
+        """Return which of a segment's default CF values must be compared with the chain."""
+        place = self._recorder.database, segment.start, end, self._mark
+        doubt = find_doubt(*place)
+        since = self._chain.end_ts
+        if _is_affected(segment, doubt) and not may_have_backdated_values(*place, since):
+            return Doubt.NONE
+        return doubt
+
     def _read(
-        self, segment: Segment, end: bytes, budget: SegmentBudget
+        self, segment: Segment, end: bytes, budget: SegmentBudget, doubt: Doubt
     ) -> Generator[Batch, None, tuple[SegmentSums, Picker]]:
         """Yield a segment's changes from all of its records in the store.
 
@@ -212,7 +246,12 @@ class _SegmentChanges:
                 return sums, store.picker
         store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, budget)
         visible = self._reported(store.shown())
-        changed = ChangedRecords(visible, chain.scan(segment.start, end), WRITES, sums)
+        values = None
+        if doubt is not Doubt.NONE:
+            values = ValueComparison(
+                store.long_values, lambda lower: chain.scan_values(lower, end), doubt
+            )
+        changed = ChangedRecords(visible, chain.scan(segment.start, end), WRITES, sums, values)
         yield from iter(changed.take, None)
         if segment.digest and not is_tried:
             would_match = not (changed.has_removed or segment.history_ts)
@@ -232,12 +271,20 @@ class _SegmentChanges:
             yield batch
 
 
+def _is_affected(segment: Segment, doubt: Doubt) -> bool:
+    """Return whether a segment has doubtful values, so that its digest and files prove nothing."""
+    return doubt is Doubt.ALL or (doubt is Doubt.IMPORTED and segment.has_imports)
+
+
 def _extended(segment: Segment, found: Additions, since: int) -> Segment:
     """Return a segment as of this backup, given what its files have added after `since`."""
+    segment = replace(segment, has_imports=segment.has_imports or found.has_imports)
     if found.changes is None or not segment.digest:
         return replace(segment, files=found.state)
     digest = add_digests((segment.digest, found.history))
-    return Segment(segment.start, digest, found.state, segment.history_ts or since)
+    return Segment(
+        segment.start, digest, found.state, segment.history_ts or since, segment.has_imports
+    )
 
 
 class _NewerRecords:
@@ -288,7 +335,10 @@ class _NewerRecords:
         Also update two digests: of the versions that the last backup's digest should cover, and of
         those visible at the new backup's timestamp.
         """
-        picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
+        picked = self._present.look_at(keys, values)
+        is_parsed = len(picked.candidates) == len(keys)
+        records = picked.records if is_parsed else WriteRecords.read(values, picked.types)
+        numbers = self._present_sum.record_numbers(keys, records)
         is_visible = np.zeros(len(keys), np.bool_)
         is_visible[picked.candidates.take(picked.rows)] = True
         is_put, is_old = picked.types == PUT, picked.keys.commit_ts <= self._since

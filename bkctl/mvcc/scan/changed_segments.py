@@ -2,13 +2,13 @@
 
 A range is divided into segments, and each is checked separately (`bkctl.mvcc.scan.changed_scan`).
 
-    | digest of all visible keys (16) | checksum (8) | MessagePack: store ID, segments |
+    | digest of all visible versions (16) | checksum (8) | MessagePack: store ID, segments, mark |
 
-The first field is all ones if the segments' digests do not give it, which matches no set of keys.
+The first field is all ones, which matches no set of versions, if it cannot stand for the segments.
 It is the only field that every release understands. A range has no other if there is nothing more
 to record, or too much for an entry of the report. The checksum covers the range's bounds and the
-last field. If it does not match, as for the file hash that earlier releases put there, the range is
-one segment with the digest in the first field.
+last field. If it does not match, as for the data of earlier releases, the range is one segment with
+the digest in the first field. Before 0.10, that digest covered only keys, so it does not match.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from msgspec import Meta, Struct
 
 from bkctl.mvcc.entries.key_digest import SIZE, add_digests
 from bkctl.mvcc.scan.changed_files import FileState
+from bkctl.store.format.ingest_history import StoreMark
 
 _UNKNOWN = b"\xff" * SIZE
 _CHECKSUM_SIZE = 8
@@ -37,27 +38,33 @@ class Segment(Struct, frozen=True, array_like=True):
     - `files`: the state of the store's files, or None if it is unknown.
     - `history_ts`: if not 0, `digest` instead covers the versions that were visible at this
       timestamp, and all puts and deletes since. The chain shows the newest of them for each key.
+    - `has_imports`: whether it may have imported versions with a value in the default CF.
     """
 
     start: bytes
     digest: bytes = b""
     files: FileState | None = None
     history_ts: Annotated[int, Meta(ge=0)] = 0
+    has_imports: bool = False
 
 
 class Segments(Struct, frozen=True, array_like=True):
-    """The segments of a key range, and the ID of the store that they were read from, or 0."""
+    """The segments of a key range, and the ID of the store that they were read from, or 0.
+
+    `mark` is that store's position at the time.
+    """
 
     store_id: int
     segments: tuple[Segment, ...]
+    mark: StoreMark | None = None
 
 
 def encode_segments(found: Segments, upper: bytes) -> bytes:
     """Return the stored form of the segments of a range that ends at the data key `upper`."""
     segments = found.segments
-    digests = [b"" if each.history_ts else each.digest for each in segments]
+    digests = [b"" if each.history_ts or each.has_imports else each.digest for each in segments]
     total = add_digests(digests) if all(digests) else _UNKNOWN
-    if len(segments) == 1 and segments[0].files is None and not segments[0].history_ts:
+    if found.mark is None and segments == (Segment(segments[0].start, digests[0]),):
         return total
     encoded = msgspec.msgpack.encode(found)
     if len(encoded) > _MAX_ENCODED_BYTES:
@@ -96,4 +103,4 @@ def with_ends(segments: Sequence[Segment], upper: bytes) -> Iterator[tuple[Segme
 def _checksum(lower: bytes, upper: bytes, encoded: bytes) -> bytes:
     # A change of the format needs a new `person`, so that each release ignores the other's data.
     data = msgspec.msgpack.encode((lower, upper, encoded))
-    return blake2b(data, digest_size=_CHECKSUM_SIZE, person=b"bkctl segments 2").digest()
+    return blake2b(data, digest_size=_CHECKSUM_SIZE, person=b"bkctl segments 3").digest()

@@ -10,6 +10,7 @@ output is split at the range boundaries:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError
 from bkctl.mvcc.check.value_sieve import ValueSieve
@@ -21,7 +22,7 @@ from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.all_versions import AllVersionsTask
@@ -31,6 +32,7 @@ from bkctl.source.worker.summaries import RangeSummary, StoredRangeTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
+from bkctl.store.format.ingest_history import StoreMark
 
 _SEGMENTS_PER_RANGE = 256
 
@@ -48,21 +50,41 @@ class BaseChain:
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
         self._storage, self._task = storage, task
-        self._records: ChainRecords | None = None
-        self.chain = Chain(task.start_ts, lambda lower, upper: self.records().scan(lower, upper))
+        self._records: dict[str, ChainRecords] = {}
+        self.chain = Chain(
+            task.start_ts,
+            lambda lower, upper: self.records().scan(lower, upper),
+            lambda lower, upper: self.records("default").scan(lower, upper),
+        )
 
-    def records(self) -> ChainRecords:
-        """Return a reader for the records of the base backup chain, opening it on first use."""
-        if self._records is None:
-            task = self._task
-            family = task.family if task.is_raw else "write"
-            self._records = ChainRecords(load_chain(self._storage, task.base), family, task.cipher)
-        return self._records
+    @cached_property
+    def _loaded(self) -> LoadedChain:
+        return load_chain(self._storage, self._task.base)
+
+    def records(self, family: str = "write") -> ChainRecords:
+        """Return a reader for a column family of the chain; RawKV data has only one."""
+        task = self._task
+        family = task.family if task.is_raw else family
+        if family not in self._records:
+            self._records[family] = ChainRecords(self._loaded, family, task.cipher)
+        return self._records[family]
+
+    def mark(self, earlier: Segments, store_id: int) -> StoreMark | None:
+        """Return a store's position when the base backup read a range from it, or None.
+
+        For a range without a mark, the base backup's report has the position of a local store.
+        """
+        if earlier.mark is not None:
+            return earlier.mark if earlier.store_id == store_id else None
+        lineages = self._loaded.links[-1].lineages
+        if len(lineages) != 1 or lineages[0].store_id != store_id:
+            return None
+        return StoreMark.of(lineages[0].lineage)
 
     def close(self) -> None:
         """Close the open SST files of the earlier backups."""
-        if self._records is not None:
-            self._records.close()
+        for records in self._records.values():
+            records.close()
 
 
 class Ranges:
@@ -155,12 +177,14 @@ class Ranges:
                 self._shared, self._stop = None, place + 1
         if brange.is_compared:
             bounds = brange.data_start_key, brange.data_end_key
+            base, earlier = self._open_base(), decode_segments(brange.content, *bounds)
             scanner: EntryScanner = ChangedScanner(
                 recorder,
-                self._open_base().chain,
-                decode_segments(brange.content, *bounds).segments,
+                base.chain,
+                earlier.segments,
                 brange.data_end_key,
                 lambda: advance(files.total_kvs, files.total_bytes),
+                base.mark(earlier, task.store_id(brange.view)),
             )
         else:
             scanner = self._scanner(place, place + 1, database)
@@ -213,10 +237,10 @@ class Ranges:
                 # Free the batch before the next one is read.
                 del batch
             if isinstance(scanner, ChangedScanner):
-                self._note_segments(brange, scanner.segments)
+                self._note_segments(brange, scanner.segments, recorder)
             elif scans_all_keys:
                 segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
-                self._note_segments(brange, segments)
+                self._note_segments(brange, segments, recorder)
             pending = files.finish()
             if isinstance(files, RangeSummary):
                 self.content = files.summary()
@@ -229,8 +253,10 @@ class Ranges:
         finally:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
 
-    def _note_segments(self, brange: BackupRange, segments: Iterable[Segment]) -> None:
-        found = Segments(self._task.store_id(brange.view), tuple(segments))
+    def _note_segments(
+        self, brange: BackupRange, segments: Iterable[Segment], recorder: Recorder
+    ) -> None:
+        found = Segments(self._task.store_id(brange.view), tuple(segments), recorder.mark)
         self.content = encode_segments(found, brange.data_end_key)
 
     def _begin(self, place: int, database: Database) -> None:

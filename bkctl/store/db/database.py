@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import msgpack
 from rocksdict import AccessType, Rdict, ReadOptions
 
-from bkctl.errors import BkctlError, CorruptionError
-from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.process.host_errors import read_failure, rocksdb_host_failure
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
 from bkctl.store.datadir.snapshot_files import open_plain
 from bkctl.store.db.rocksdb_options import rocksdb_options
+from bkctl.store.format.ingest_history import FILE_NAME, Ingested, IngestHistory, StoreMark
+from bkctl.store.format.version_state import VALUE_FAMILY
 from bkctl.store.scan.rocksdb_scan import LimitedScan, RecordScan, Scan
 from bkctl.store.titan.manifest import FOLDER
 from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
@@ -82,6 +86,37 @@ class Database:
     def last_sequence(self) -> int:
         """The sequence number of the newest record in the snapshot."""
         return self._db.latest_sequence_number()
+
+    @cached_property
+    def ingest_history(self) -> IngestHistory | None:
+        """The store's history of ingested files, or None if the directory is not a snapshot."""
+        path = self._db_dir.parent / FILE_NAME
+        try:
+            return msgpack.decode(path.read_bytes(), type=IngestHistory)
+        except FileNotFoundError:
+            return None
+        except OSError as e:
+            raise read_failure(f"{path}:", e, StorageError) from None
+
+    def ingested_since(self, mark: StoreMark) -> Ingested | None:
+        """Return the keys of the default CF files that may have been ingested after `mark`.
+
+        These include the files that replaying the Raft log has ingested. Return None if unknown.
+        """
+        from bkctl.store.scan.decoded_blocks import UnreadableError
+
+        if mark not in self._ingested and self.ingest_history is not None:
+            try:
+                files = self.tables(VALUE_FAMILY).files()[VALUE_FAMILY]
+            except UnreadableError:
+                return None
+            live = filter(mark.may_have_ingested, files)
+            self._ingested[mark] = self.ingest_history.since(mark, live)
+        return self._ingested.get(mark)
+
+    @cached_property
+    def _ingested(self) -> dict[StoreMark, Ingested]:
+        return {}
 
     def require(self, *families: str) -> None:
         """Raise SourceError if the store lacks any column family named in `families`."""

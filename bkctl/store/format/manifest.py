@@ -31,7 +31,7 @@ from bkctl.store.format.version_edit import (
     decode_edit,
     decode_file,
 )
-from bkctl.store.format.version_state import FAMILY, Edits, Span
+from bkctl.store.format.version_state import FAMILY, VALUE_FAMILY, Edits, Span
 
 if TYPE_CHECKING:
     from bkctl.store.format.record_chunks import RecordChunk
@@ -262,7 +262,7 @@ class VersionSet:
     def apply(self, record: bytes) -> None:
         """Apply the next record of the MANIFEST; raise the errors of `decode_edit`."""
         edit = decode_edit(record)
-        self._edits.add(record, self._moves(edit))
+        self._edits.add(record, self._moves(edit, FAMILY), self._moves(edit, VALUE_FAMILY))
         left = edit.numbers.get(GROUP_LEFT)
         if left is None:
             self._apply(edit)
@@ -303,17 +303,18 @@ class VersionSet:
             if (family := self.families.get(family_id)) is not None:
                 family.log_number = max(family.log_number or 0, number)
 
-    def _moves(self, edit: VersionEdit) -> list[Span]:
-        """Return the key ranges of the write CF files that a version edit ingests or drops.
+    def _moves(self, edit: VersionEdit, name: str) -> list[Span]:
+        """Return the key ranges of the files that a version edit ingests into a column family.
 
-        The result is empty for a flush or a compaction.
+        For the write CF, dropped files count too. The result is empty for a flush or a compaction.
         """
         if not edit.moves_files:
             return []
         family = self.families.get(edit.numbers.get(FAMILY_ID, 0))
-        if family is None or family.name != FAMILY:
+        if family is None or family.name != name:
             return []
-        gone = (family.files[number] for number in edit.deleted if number in family.files)
+        dropped = edit.deleted if name == FAMILY else ()
+        gone = (family.files[number] for number in dropped if number in family.files)
         moved = map(decode_file, (*edit.new_files.values(), *gone))
         return [(file.smallest_key, file.largest_key) for file in moved]
 

@@ -23,11 +23,11 @@ from msgspec import Struct, field, structs
 from bkctl.codec.json_struct import Count, Written, convert
 
 FAMILY = "write"
+VALUE_FAMILY = "default"
 
 
-class Move(Struct, frozen=True):
-    """The key range of an SST file that was ingested into TiKV's write CF, or deleted from it
-    whole.
+class Move(Struct, frozen=True, array_like=True):
+    """The key range of an SST file that was ingested, or deleted whole.
 
     Flushes and compactions do not count. `edit` is the position in the MANIFEST of the version edit
     that records the change. Both key bounds are inclusive.
@@ -41,23 +41,25 @@ class Move(Struct, frozen=True):
 class Edits(Struct):
     """The history of a MANIFEST's version edits, used to find what changed between two backups.
 
-    `checksums` holds the running checksum after each edit. `moves` lists the SST files that were
-    ingested or dropped.
+    `checksums` holds the running checksum after each edit. `moves` lists the write CF files that
+    were ingested or dropped, and `values` the default CF files that were ingested.
     """
 
     checksums: array[int] = field(default_factory=lambda: array("I"))
     moves: list[Move] = field(default_factory=list)
+    values: list[Move] = field(default_factory=list)
 
-    def add(self, record: bytes, moved: Iterable[Span]) -> None:
+    def add(self, record: bytes, moved: Iterable[Span], values: Iterable[Span] = ()) -> None:
         """Append the encoded MANIFEST version edit `record` to the history of edits.
 
-        `moved` holds the key ranges of the SST files that this edit ingested into the database or
-        dropped from it.
+        `moved` and `values` hold the key ranges that the edit adds to the lists of those files.
         """
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))
         for span in moved:
             self.moves.append(Move(len(self.checksums), *span))
+        for span in values:
+            self.values.append(Move(len(self.checksums), *span))
 
 
 Span = tuple[bytes, bytes]

@@ -11,6 +11,7 @@ Nothing is created, changed, locked or renamed in the store. The snapshot is a p
         titandb/        links to Titan's blob files, if any
       narrow/           the same without some SST files, created on request
       READ_POLICY       the restrictions on reading the store, if any (`read_policy`)
+      INGESTED          the default CF files that the store has ingested (`ingest_history`)
 
 An open file outlives its deletion by the store, so compaction cannot remove data from a running
 backup. `capture` explains why the files are consistent. The WAL is replayed once into the
@@ -25,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from bkctl.codec.log import read_blocks
@@ -44,6 +46,7 @@ from bkctl.store.datadir.read_policy import (
     watch_cancellation,
 )
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
+from bkctl.store.format.ingest_history import FILE_NAME, IngestHistory
 from bkctl.store.format.manifest import LiveFile, outline, read_manifest
 from bkctl.store.format.manifest_writer import (
     with_old_files,
@@ -159,6 +162,8 @@ class StoreSnapshot:
             self._pin(rescue, on_prepared, on_captured)
             self._publish_policy()
             self.edits, self.lineage = self.state.edits, self._lineage()
+            self.ingest_history = IngestHistory.of(self.state, self.lineage)
+            self.add_file(FILE_NAME, [msgpack.encode(self.ingest_history)])
             self.has_wal = any(self.db_dir.glob("*.log"))
         except BaseException:
             self.close()

@@ -97,3 +97,16 @@ def test_digests_match_stored_reports_however_keys_were_read(keys, stored):
     total = KeySum()
     total.add(decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"") for key in keys], 4)])).keys)
     assert total.digest().hex() == sum_of(keys).hex() == stored
+
+
+def test_hash_of_a_pair_depends_on_each_byte_of_the_value_but_not_on_the_batch():
+    values = [b"", b"\0", bytes(2), *(bytes(size) for size in (255, 256, 257, 4000))]
+    values += [bytes(at) + b"\x80" + bytes(299 - at) for at in range(300)]
+    values += [bytes(at) + b"\x80" + bytes(254 - at) for at in range(255)]
+
+    def numbers(some):
+        keys = ByteStrings.of([b"key"] * len(some))
+        return KeySum().pair_numbers(keys, ByteStrings.of(some)).tolist()
+
+    assert len(set(numbers(values))) == len(values)
+    assert numbers(values)[::7] == [numbers([value])[0] for value in values[::7]]

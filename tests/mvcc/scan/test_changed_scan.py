@@ -153,7 +153,7 @@ def test_only_visible_puts_are_counted() -> None:
     scan = ChangedRecords(iter(Batches(shown, [])), Batches([], []), WRITES, total)
     while scan.take() is not None:
         pass
-    puts.add(ByteStrings.of([shown[0][0]]))
+    puts.add_numbers(puts.pair_numbers(ByteStrings.of([shown[0][0]]), ByteStrings.of([b"v"])))
     assert total.digest() == puts.digest()
 
 
