@@ -31,6 +31,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from bkctl.codec.cipher import Cipher
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
     from bkctl.maintain.verify.verifier import Verifier
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
+
+    _Compare = Callable[[Verification, StorageSpec], Verification]
 
 HELP = """\
 Verifies the newest backup, the named backups, or all backups (--all).
@@ -74,8 +77,10 @@ similar size and a file always stays in the same one, so seven runs read everyth
 reads the next 5% each day. Backup metadata, file names and sizes are still checked for all files.
 
 A br log backup is verified with --log URL, or by name if it is in the repository. verify reports
-its time range, and checks its data files at the chosen level. Only --level deep needs the key of an
-encrypted log.
+its time range, and checks its data files at the chosen level. With a repository, it also applies
+the log to a backup, and compares the result with the next backup (the named or the newest one), and
+with the stores of --against. --level size and --subset skip that comparison. Only the comparison
+and --level deep need the key of an encrypted log.
 
 With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
 newest backup or --all to one store.
@@ -84,6 +89,7 @@ newest backup or --all to one store.
 Example:
   bkctl verify --storage local:///backups --level deep
   bkctl verify --storage local:///backups --against --topology prod
+  bkctl verify --storage local:///backups --log local:///logs
   bkctl verify --storage local:///backups --all --json
   bkctl verify --storage local:///backups --all --subset "$(date +%u)/7"
   bkctl verify 20261123T101500.000Z-full --against /var/lib/tikv --region-map store
@@ -91,7 +97,8 @@ Example:
 \b
 Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
 failed; 2 no such backup, or invalid option; 5 a backup is corrupt, is
-inconsistent or differs from the store; 129/130/143 interrupted.
+inconsistent or differs from the store, or a log differs from a later
+backup; 129/130/143 interrupted.
 """
 _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
@@ -221,14 +228,33 @@ def verify(
     is_asked = bool(names or every or is_against)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
     run = _Run(level, stores, cipher, progress, jobs, access.work_dir, is_json=output.json)
-    if has_backups:
-        spec = backups.spec(cipher)
-        with open_verifier(spec) as verifier, stores.reached(spec) as reached:
-            chosen = _chosen(verifier, names, backups.store_id, every=every)
-            run.verify_backups(verifier, spec, chosen, reached)
-    if has_log:
+
+    def verify_log() -> Verification:
         with open_verifier(log_backup.spec()) as verifier:
-            run.add(verifier.verify_log())
+            return verifier.verify_log()
+
+    if not has_backups:
+        run.add(verify_log())
+    else:
+        spec, log_spec = backups.spec(cipher), log_backup.spec() if has_log else None
+        with (
+            open_verifier(spec) as verifier,
+            stores.reached(
+                spec if log_spec is None or spec.scheme != "local" else log_spec
+            ) as reached,
+        ):
+            chosen = _chosen(verifier, names, backups.store_id, every=every)
+            logs = sorted(verifier.nested_logs().intersection(chosen))
+            others = [each for each in chosen if each not in logs]
+            run.verify_backups(verifier, spec, others, reached, is_alone=len(chosen) == 1)
+            compare = None
+            if (logs or has_log) and level is not Level.SIZE and part is None:
+                later = None if every else others if set(names or ()) - {LATEST} else []
+                compare = run.comparer(verifier, spec, later, reached, log_backup, backups.store_id)
+            run.verify_backups(verifier, spec, logs, None, compare, is_alone=len(chosen) == 1)
+            if log_spec is not None:
+                found = verify_log()
+                run.add(found if compare is None else compare(found, log_spec))
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
 
 
@@ -253,20 +279,56 @@ class _Run:
         self._documents: list[dict[str, object]] = []
 
     def verify_backups(
-        self, verifier: Verifier, spec: StorageSpec, names: list[str], against: Against | None
+        self,
+        verifier: Verifier,
+        spec: StorageSpec,
+        names: list[str],
+        against: Against | None,
+        compare: _Compare | None = None,
+        *,
+        is_alone: bool,
     ) -> None:
-        """Verify the backups `names`. Of several, one that fails does not stop the others."""
+        """Verify the backups `names`, which `compare` also checks if they are logs.
+
+        One that fails does not stop the others, unless it `is_alone` in the run.
+        """
+        from bkctl.commands.repo.verify_log import spec_within
         from bkctl.maintain.verify.result import failed_verification
 
         for name in names:
             try:
                 with naming_region_map(self._stores.region_map):
                     found = verifier.verify(name, self._listener(), against)
+                if compare is not None:
+                    found = compare(found, spec_within(spec, name))
             except BkctlError as e:
-                if len(names) == 1:
+                if is_alone:
                     raise
                 found = failed_verification(name, self._level, e)
             self.add(self._with_tables(self._with_rows(found, spec), spec))
+
+    def comparer(
+        self,
+        verifier: Verifier,
+        spec: StorageSpec,
+        names: list[str] | None,
+        against: Against | None,
+        log_backup: LogOptions,
+        store_id: int | None,
+    ) -> _Compare:
+        """Return the function that compares a log with the backups `names` and with the stores."""
+        from bkctl.commands.repo.verify_log import with_comparisons
+        from bkctl.maintain.verify.log_comparison import LogRequest
+
+        replicas = next((each.replicas for each in reversed(self._found) if each.replicas), None)
+        means = self._cipher, log_backup.keys(), store_id, self._work_dir
+
+        def compare(found: Verification, log_spec: StorageSpec) -> Verification:
+            request = LogRequest(spec, log_spec, *means, self._listener, options.notify)
+            with naming_region_map(self._stores.region_map):
+                return with_comparisons(found, request, verifier.workers, names, against, replicas)
+
+        return compare
 
     def add(self, found: Verification) -> None:
         """Keep a verification for the outcome, and print it unless the output is JSON."""
@@ -292,7 +354,7 @@ class _Run:
         return with_job_count_notice(make_listener(self._progress.value), self._jobs)
 
     def _with_rows(self, found: Verification, spec: StorageSpec) -> Verification:
-        if self._level is not Level.ROWS:
+        if self._level is not Level.ROWS or found.log_range is not None:
             return found
         from bkctl.commands.repo.verify_rows import with_row_check
 

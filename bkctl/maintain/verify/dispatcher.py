@@ -15,6 +15,7 @@ from bkctl.maintain.verify.messages import (
     JobAdvanced,
     JobResult,
     JobStarted,
+    StoreReadJob,
     VerifyJob,
 )
 from bkctl.process.events import DoneRange, Listener
@@ -25,6 +26,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
 
 _POLL_SECONDS = 0.5
+_MOST_NAMED = 8
 
 
 class JobRunner(Protocol):
@@ -51,14 +53,15 @@ class StoreReads:
     def __init__(
         self,
         sources: Sequence[OpenStore],
-        jobs: Sequence[CompareJob],
+        jobs: Sequence[StoreReadJob],
         store_indexes: Sequence[int],
         is_raw: bool,
     ) -> None:
         self.ranges = [
             replace(as_range(job, is_raw), view=store_indexes[job.number]) for job in jobs
         ]
-        raw_families = {job.snapshot.family for job in jobs if job.snapshot.is_raw}
+        snapshots = (job.snapshot for job in jobs if isinstance(job, CompareJob))
+        raw_families = {each.family for each in snapshots if each.is_raw}
         self.needed = UnfinishedRanges(
             sources,
             self.ranges,
@@ -144,7 +147,9 @@ class VerifyRun:
 
     @staticmethod
     def _lost(job: VerifyJob, reason: str) -> JobResult:
-        names = ", ".join(file.name for file in _files(job)) or "a range without files"
+        names = (
+            ", ".join(file.name for file in _files(job)[:_MOST_NAMED]) or "a range without files"
+        )
         return JobResult(error=f"{names}: not checked: the worker process died: {reason}")
 
 

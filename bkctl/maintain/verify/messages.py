@@ -9,7 +9,10 @@ from msgspec import Struct
 
 from bkctl.maintain.check.file import Finding
 from bkctl.maintain.compare.difference_counts import Counts, KeyDifference
+from bkctl.maintain.compare.replay_differences import Certainty, ReplayCounts
+from bkctl.maintain.compare.replay_range import ReplaySpec
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
+from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1
@@ -48,7 +51,24 @@ class CompareJob(Struct, frozen=True):
     cipher: Cipher | None = None
 
 
-VerifyJob = CheckJob | CompareJob
+class ReplayJob(Struct, frozen=True):
+    """A job that compares a base backup plus a log with a later side, in the `keys` of `segment`.
+
+    If that side is a store, `store` has the directory of its snapshot and its own path.
+    """
+
+    number: int
+    storage: StorageSpec
+    log: StorageSpec
+    spec: ReplaySpec
+    segment: ComparedRange
+    keys: KeySet
+    certainty: Certainty
+    store: tuple[Path, Path] | None = None
+
+
+StoreReadJob = CompareJob | ReplayJob
+VerifyJob = CheckJob | StoreReadJob
 
 
 class JobStarted(Struct, frozen=True):
@@ -73,6 +93,9 @@ class JobResult(Struct, frozen=True):
     - `error`: why the check could not finish, if it could not.
     - `causes`: the differing keys by cause. When a backup chain is compared, differences are
       reported only here.
+    - `replayed`: the result of a `ReplayJob`.
+    - `log_damage`: the damage in the log that a `ReplayJob` has skipped.
+    - `obstacle`: why a log cannot be replayed in this range, although nothing is damaged.
     """
 
     findings: tuple[Finding, ...] = ()
@@ -83,6 +106,9 @@ class JobResult(Struct, frozen=True):
     differences: tuple[KeyDifference, ...] = ()
     error: str = ""
     causes: Counts = {}
+    replayed: ReplayCounts | None = None
+    log_damage: str = ""
+    obstacle: str = ""
 
 
 VerifyEvent = JobStarted | JobAdvanced | JobResult

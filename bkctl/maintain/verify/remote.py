@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from bkctl.cluster.open_store import OpenStore
-from bkctl.maintain.verify.messages import CompareJob
+from bkctl.maintain.verify.messages import StoreReadJob
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.pool import PoolEvent
 from bkctl.source.dispatch.executor import Executor, StoreJob
@@ -29,7 +29,7 @@ class RemoteComparisons:
     def busy(self) -> bool:
         return self._executor.busy
 
-    def submit(self, job: CompareJob) -> None:
+    def submit(self, job: StoreReadJob) -> None:
         index = self._store_indexes[job.number]
         self._executor.submit(StoreJob(index, self._sources[index].place, run_verify_job, job))
 

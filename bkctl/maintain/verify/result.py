@@ -8,6 +8,7 @@ from bkctl.consistency.report import RowReport
 from bkctl.errors import BkctlError
 from bkctl.maintain.check.file import Finding
 from bkctl.maintain.compare.difference_counts import Differences
+from bkctl.maintain.compare.replay_report import LogComparison
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
@@ -40,6 +41,7 @@ class Verification(Struct, frozen=True):
     - `lost`, `uncertain`: the key ranges that make the backup partial.
     - `rows`: the check of rows against indexes, if it was made.
     - `replicas`: the comparison of the stores with one another, if there are several.
+    - `log_comparisons`: the comparisons of a log with later backups or with stores.
     - `log_range`: the times that a br log backup covers.
     """
 
@@ -62,6 +64,7 @@ class Verification(Struct, frozen=True):
     uncertain: tuple[UncoveredKeys, ...] = ()
     rows: RowReport | None = None
     replicas: ReplicaCheck | None = None
+    log_comparisons: tuple[LogComparison, ...] = ()
 
     @property
     def status(self) -> str:
@@ -71,6 +74,8 @@ class Verification(Struct, frozen=True):
         if self.differences is not None and self.differences.total:
             return "differs"
         if self.replicas is not None and self.replicas.differences:
+            return "differs"
+        if any(each.findings for each in self.log_comparisons):
             return "differs"
         if self.rows is not None and self.rows.findings:
             return "inconsistent"

@@ -89,7 +89,7 @@ class Verifier:
         self._spec = storage
         self._level = level
         self._storage = open_storage(storage)
-        self._workers = LocalWorkers(jobs)
+        self.workers = LocalWorkers(jobs)
 
     def __enter__(self) -> Self:
         return self
@@ -101,9 +101,9 @@ class Verifier:
         traceback: TracebackType | None,
     ) -> None:
         if error is None:
-            self._workers.pool.close()
+            self.workers.pool.close()
         else:
-            self._workers.pool.terminate()
+            self.workers.pool.terminate()
         self._storage.close()
 
     def newest(self, store_id: int | None = None) -> str:
@@ -114,6 +114,11 @@ class Verifier:
         found = self._complete(store_id)
         logs = {each.name for each in self._read_catalog().backups if each.state is BackupState.LOG}
         return max([each for each in found if each[1] not in logs] or found)[1]
+
+    def nested_logs(self) -> set[str]:
+        """Return the names of the br log backups in the repository's directories."""
+        logs = (each.name for each in self._read_catalog().backups if each.state is BackupState.LOG)
+        return {e for e in logs if not isinstance(open_backup(self._storage, e), RootBackupDir)}
 
     def _read_catalog(self) -> Catalog:
         self._catalog = self._catalog or read_catalog(self._storage)
@@ -165,10 +170,11 @@ class Verifier:
         if meta is not None and meta.start_version and not meta.end_version:
             summary = self._read_catalog().chains.look_up(name)
             if summary.state is BackupState.LOG:
-                if against is not None:
+                if against is not None and isinstance(backup_dir, RootBackupDir):
                     raise UsageError(
                         f"{backup_dir.where} is a br log backup, which cannot be compared with a "
-                        "store. Run verify without --against"
+                        "store without a base backup. Specify it with --log, and the backups with "
+                        "--storage"
                     )
                 return self.verify_log(name)
         results: list[JobResult] = []
@@ -181,10 +187,10 @@ class Verifier:
             jobs = self._check_jobs(name, meta)
             if self._subset is not None:
                 part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
-            results += self._workers.run(jobs, meta, listener)
+            results += self.workers.run(jobs, meta, listener)
             if against is not None:
                 compared = StoreComparison(
-                    self._spec, self._workers, against, listener, self._cipher, self._notify
+                    self._spec, self.workers, against, listener, self._cipher, self._notify
                 ).run(backup_dir, description, meta, *self._chain(name, meta, against))
                 differences, replicas = compared.differences, compared.replicas
                 results += compared.results

@@ -8,22 +8,26 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bkctl.errors import BkctlError, CancelledError
-from bkctl.maintain.check.file import PairCheck
+from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
+from bkctl.maintain.check.file import Finding, PairCheck
 from bkctl.maintain.compare.compare_backup import compare_segment
 from bkctl.maintain.compare.compare_chain import compare_chain
+from bkctl.maintain.compare.replay_differences import ReplayCounts
+from bkctl.maintain.compare.replay_range import ReplayReader
 from bkctl.maintain.verify.messages import (
     CheckJob,
     CompareJob,
     JobAdvanced,
     JobResult,
     JobStarted,
+    ReplayJob,
     VerifyEvent,
     VerifyJob,
 )
 from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.log.part_reader import DamagedLogError
 from bkctl.storage.url import OpenedStorage
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
@@ -49,6 +53,21 @@ class _OpenedDatabase:
         return self._database
 
 
+class _OpenedReplay:
+    """Caches the chains and the log's index for the further key ranges of a comparison."""
+
+    def __init__(self) -> None:
+        self._reader: ReplayReader | None = None
+
+    def get(self, job: ReplayJob) -> ReplayReader:
+        if self._reader is not None and self._reader.spec.token != job.spec.token:
+            self._reader.close()
+            self._reader = None
+        self._reader = self._reader or ReplayReader(job.spec, job.storage, job.log)
+        return self._reader
+
+
+_replayed = _OpenedReplay()
 _storage = OpenedStorage()
 _database = _OpenedDatabase()
 
@@ -85,7 +104,10 @@ def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) ->
     emit(JobStarted())
     meter = _Meter(emit, cancelled)
     try:
-        result = _check(job, meter) if isinstance(job, CheckJob) else _compare(job, meter)
+        if isinstance(job, ReplayJob):
+            result = _replay(job, meter)
+        else:
+            result = _check(job, meter) if isinstance(job, CheckJob) else _compare(job, meter)
     except CancelledError:
         return
     except BkctlError as e:
@@ -129,3 +151,26 @@ def _compare(job: CompareJob, meter: _Meter) -> JobResult:
         differences=found.first,
         causes=found.causes,
     )
+
+
+def _replay(job: ReplayJob, meter: _Meter) -> JobResult:
+    def compare(reader: ReplayReader) -> ReplayCounts:
+        if job.store is None:
+            return reader.compare_with_backup(job.keys, job.certainty, meter.advance)
+        heartbeat.note(str(job.store[1]))
+        database = _database.get(*job.store)
+        return reader.compare_with_store(database, job.keys, job.certainty, meter.advance)
+
+    log_damage = ""
+    try:
+        try:
+            counts = compare(_replayed.get(job))
+        except DamagedLogError as e:
+            # The rest of the log shows which rows the damage costs.
+            log_damage, meter.kvs, meter.plain_bytes = str(e), 0, 0
+            counts = compare(_replayed.get(job).salvaging())
+    except DamagedBackupError as e:
+        return JobResult((Finding("some keys were not compared", None, str(e)),))
+    except UsageError as e:
+        return JobResult(obstacle=str(e))
+    return JobResult((), 0, meter.kvs, meter.plain_bytes, replayed=counts, log_damage=log_damage)

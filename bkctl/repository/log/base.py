@@ -31,7 +31,7 @@ def open_base(
     """
     try:
         catalog = read_catalog(storage)
-        usable = [each for each in _bases(catalog, log) if (each.facts.end_ts or 0) <= ts]
+        usable = [each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) <= ts]
         if not usable:
             # This raises the more specific error if there is no backup at all before `ts`.
             newest = catalog.resolve(at=ts, store_id=store_id)[-1]
@@ -52,12 +52,13 @@ def open_base(
 
 def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:
     """Return the end of the oldest backup that the log continues, or 0 if there is none."""
-    bases = _bases(read_catalog(storage), log)
+    bases = usable_bases(read_catalog(storage), log)
     ends = (each.facts.end_ts or 0 for each in bases if store_id is None or each.is_of(store_id))
     return min(ends, default=0)
 
 
-def _bases(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
+def usable_bases(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
+    """Return the transactional backups of the log's cluster that end after the log's start."""
     return [
         backup
         for backup in catalog.backups

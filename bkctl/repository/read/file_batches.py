@@ -18,6 +18,7 @@ from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.read.record_batches import KeysAndValues
 
 Records = Iterator[KeysAndValues]
+_Fetch = Callable[[ByteStrings], Iterator[ByteStrings]]
 
 
 def decode_pairs(
@@ -28,19 +29,29 @@ def decode_pairs(
     `open_default` returns the records of the matching default CF file from a data key on. Raise
     CorruptionError for a malformed record or a missing value.
     """
-    long_values = _LongValues(open_default)
+    return _decode(writes, end, _LongValues(open_default).fetch)
+
+
+def pairs_of_records(
+    writes: Records, fetch: Callable[[ByteStrings], Records]
+) -> Iterator[PairBatch]:
+    """Yield the pairs of a store's visible write records; `fetch` reads its default CF by key."""
+    return _decode(writes, b"", lambda keys: (values for _, values in fetch(keys)))
+
+
+def _decode(writes: Records, end: bytes, fetch: _Fetch) -> Iterator[PairBatch]:
     for data_keys, stored in writes:
         keys = decode_raw_keys(data_keys)
         count = bisect_left(keys, end) if end else len(keys)
         if count:
             some = (each.slice(0, count) for each in (keys, data_keys, stored))
-            yield from _with_values(*some, long_values=long_values)
+            yield from _with_values(*some, fetch=fetch)
         if count < len(keys):
             return
 
 
 def _with_values(
-    keys: ByteStrings, data_keys: ByteStrings, stored: ByteStrings, *, long_values: _LongValues
+    keys: ByteStrings, data_keys: ByteStrings, stored: ByteStrings, *, fetch: _Fetch
 ) -> Iterator[PairBatch]:
     """Yield the pairs of a batch of write records, divided where default CF batches end."""
     records = WriteRecords.read(stored)
@@ -54,7 +65,7 @@ def _with_values(
         yield batch
         return
     first = 0
-    for values in long_values.fetch(with_timestamps(data_keys.take(rows), records.start_ts(rows))):
+    for values in fetch(with_timestamps(data_keys.take(rows), records.start_ts(rows))):
         own, rows = rows[: len(values)], rows[len(values) :]
         part = batch.slice(first, int(rows[0]) if len(rows) else len(batch))
         all_values = replaced(part.values, [(own - first, values)])

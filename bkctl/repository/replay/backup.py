@@ -56,9 +56,9 @@ from bkctl.tidb.tablecodec import META, META_END, TABLE, table_prefix
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_META_KEYS = KeySet((KeyRange(META, META_END),))
+META_KEYS = KeySet((KeyRange(META, META_END),))
 # A log backup task observes only TiDB's keys.
-_LOGGED_KEYS = _META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
+LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
 _NAME_PREFIX = "log-"
 
 
@@ -146,7 +146,7 @@ def replaying(
                 cipher=request.cipher,
             )
             window = LogWindow(
-                log.needed_through(at), _check_base(base, log, at), at, request.work_dir
+                log.needed_through(at), check_base(base, log, at), at, request.work_dir
             )
             folder = temporary / f"{_NAME_PREFIX}{at}"
             if folder.name in storage.list_folders():
@@ -165,7 +165,7 @@ def replaying(
         yield replay
 
 
-def _check_base(base: ChainReader, log: LogBackup, at: int) -> int:
+def check_base(base: ChainReader, log: LogBackup, at: int) -> int:
     """Return the TSO after which the log's changes must be applied to the backup chain `base`."""
     backup_dir, meta = base.newest
     log.check_cluster(meta.cluster_id, backup_dir.name)
@@ -243,14 +243,14 @@ class _Replayer:
         gaps = [gap for gap in gaps if not (gap.index and request.indexes is Indexes.REBUILD)]
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
         settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
-        wanted = (selected | ((_META_KEYS | settings) & scope)) - _keys_of(gaps)
+        wanted = (selected | ((META_KEYS | settings) & scope)) - _keys_of(gaps)
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & self._new) | empty
         changed = (wanted & self._in_base) - empty
         with temp_file_errors(folder.parent):
             folder.mkdir()
         files = BackupFiles(folder, self._log.end_ts, request.check)
-        for keys in (((changed | in_full) - empty) & _LOGGED_KEYS).ranges:
+        for keys in (((changed | in_full) - empty) & LOGGED_KEYS).ranges:
             files.write(self._log.newest(keys.start_key, keys.end_key))
         uncertain = changed - base.coverage.through.keys
         if uncertain & selected:
@@ -304,7 +304,7 @@ class _Replayer:
                     f"{describe_tables([scoped_table(table)])} has rows from before the base "
                     f"backup {self._base.backups[-1]} that are not in that backup",
                 )
-        unlogged = (selected & self._in_base) - _LOGGED_KEYS
+        unlogged = (selected & self._in_base) - LOGGED_KEYS
         for keys in unlogged.ranges:
             if next(self._base.pairs(keys.start_key, keys.end_key), None):
                 own = KeySet((keys,))

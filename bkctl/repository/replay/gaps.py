@@ -299,6 +299,10 @@ class GapFinder:
     def _index_ids(self) -> set[int]:
         return {index.id for table in self._tables for index in table.indexes}
 
+    def excluded(self, physical_id: int) -> str:
+        """Return what the log alone shows about a filter that excludes a table, or ""."""
+        return self._looking_ahead(lambda: self._scope.excludes(physical_id))
+
     def unobserved(self, physical_id: int) -> str:
         """Return why the task's filter may have kept a table's writes out of the log, or ""."""
         return self._looking_ahead(lambda: self._unobserved(physical_id))

@@ -136,13 +136,13 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     if is_clock_behind(job, newest_commit_ts):
         return 1  # `end_ts` may be far older than it seems, and GC may have removed its versions
     snapshot_ts = compose(int(job.start_time * 1000))
-    last_active_ts = min(
-        (_last_active_ts(source, job.start_time) for source in job.stores.sources),
+    active_ts = min(
+        (last_active_ts(source, job.start_time) for source in job.stores.sources),
         default=snapshot_ts,
     )
     if len(job.stores.sources) == 1:
-        last_active_ts = max(
-            last_active_ts, min(newest_commit_ts, snapshot_ts)
+        active_ts = max(
+            active_ts, min(newest_commit_ts, snapshot_ts)
         )  # a copy's file times are unreliable
     # GC may have removed the newest commits, so earlier backups also show what time was reached.
     earlier_backups_ts, trusted_clock_ts = (
@@ -152,9 +152,9 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     if is_older_than_base(job.stores, job.base):
         earlier_backups_ts = trusted_clock_ts = 0
     confirmed_ts = max(newest_commit_ts - IN_FLIGHT, earlier_backups_ts)
-    if end_ts <= min(last_active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
+    if end_ts <= min(active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
         return end_ts
-    reached_ts = max(min(last_active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(job))
+    reached_ts = max(min(active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(job))
     return max(1, min(end_ts, reached_ts))
 
 
@@ -201,7 +201,7 @@ def is_older_than_base(stores: Stores, base: Base) -> bool:
     )
 
 
-def _last_active_ts(source: OpenStore, started_at: float) -> int:
+def last_active_ts(source: OpenStore, started_at: float) -> int:
     """Return the last time, as a TSO, at which the store is known to have been accepting writes."""
     written_at = started_at if source.is_live else source.written_at or started_at
     return compose(int(min(started_at, written_at) * 1000))

@@ -6,6 +6,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.log_comparisons import (
+    comparison_document,
+    comparison_failures,
+    comparison_lines,
+)
 from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.row_checks import row_check_document, row_check_lines
@@ -27,6 +32,7 @@ def verification_document(found: Verification) -> dict[str, object]:
         "damaged_ranges": list(map(known_tables().document, found.damaged_keys.ranges)),
         "lost": range_documents(found.lost),
         "uncertain": range_documents(found.uncertain),
+        "log_comparisons": list(map(comparison_document, found.log_comparisons)),
         "row_check": found.rows and row_check_document(found.rows),
         "replicas": found.replicas and replicas_document(found.replicas),
     }
@@ -40,6 +46,7 @@ def failures(found: Verification) -> Iterator[Failure]:
     if found.rows is not None and found.rows.findings:
         findings = format_count(found.rows.findings, "finding")
         yield Failure("other", f"{found.name}: {findings} in rows, indexes or ID counters")
+    yield from comparison_failures(found.name, found.log_comparisons)
     if found.replicas is not None:
         yield from replica_failures(found.replicas)
     if found.status == "differs" and found.differences is not None and found.differences.total:
@@ -55,6 +62,8 @@ def print_verification(page: Page, found: Verification) -> None:
     _print_differences(page, found)
     for line in () if found.replicas is None else replica_lines(found.replicas):
         page.line(f"  {line}")
+    for line in comparison_lines(found.log_comparisons):
+        page.line(f"  {line}")
     for line in () if found.rows is None else row_check_lines(found.rows):
         page.line(f"  {line}")
 
@@ -69,6 +78,8 @@ def _print_verdict(page: Page, found: Verification) -> None:
     }[found.status]
     if found.status == "differs" and not (found.differences and found.differences.total):
         verdict = "valid, but the stores' replicas differ"
+    if found.status == "differs" and found.log_comparisons:
+        verdict = "the files are valid, but a point-in-time restore would be wrong"
     if found.lost or found.uncertain:
         verdict += "; the backup is partial"
     read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""

@@ -1,0 +1,54 @@
+"""Add the comparison with later backups and stores to the verification of a log."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.maintain.verify.log_comparison import LogComparer, LogRequest
+
+if TYPE_CHECKING:
+    from bkctl.maintain.compare.comparison_plan import Against
+    from bkctl.maintain.verify.local_workers import LocalWorkers
+    from bkctl.maintain.verify.result import Verification
+    from bkctl.source.model.replica_check import ReplicaCheck
+    from bkctl.storage.url import StorageSpec
+
+
+def spec_within(repository: StorageSpec, name: str) -> StorageSpec:
+    """Return the location of the directory `name` in a repository."""
+    if repository.scheme == "local":
+        return replace(repository, path=str(Path(repository.path) / name))
+    return replace(repository, prefix=f"{repository.prefix}/{name}".lstrip("/"))
+
+
+def with_comparisons(
+    found: Verification,
+    request: LogRequest,
+    workers: LocalWorkers,
+    names: Sequence[str] | None,
+    against: Against | None,
+    replicas: ReplicaCheck | None,
+) -> Verification:
+    """Compare a verified log with the backups `names`, and with the stores `against`.
+
+    An empty `names` stands for the newest backup that the log reaches, and None for all of them.
+    """
+    if found.log_range is None:
+        return found  # The damage has been reported.
+    started_at = time.monotonic()
+    with contextlib.closing(LogComparer(request, workers, found)) as comparer:
+        comparer.with_backups(names, is_optional=against is not None)
+        if against is not None:
+            comparer.with_stores(against, names[-1] if names else None, replicas)
+    compared, seconds = comparer.found, round(found.seconds + time.monotonic() - started_at, 3)
+    if found.status == "ok" and compared.status in ("differs", "damaged"):
+        # The first notice describes the log's range, all of which had seemed restorable.
+        times = f"br log backup from {found.log_range.describe()}"
+        compared = replace(compared, notices=(times, *compared.notices[1:]))
+    return replace(compared, seconds=seconds)

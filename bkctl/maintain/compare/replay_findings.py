@@ -1,0 +1,134 @@
+"""Name the keys in which a replayed log differs, and decide which a restore would get wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from bkctl.maintain.compare.replay_differences import Example, Fault, Group, ReplayCounts, Tally
+from bkctl.maintain.compare.replay_plan import Replayed
+from bkctl.maintain.compare.replay_report import Cause, Handled, ReplayFinding, Subject
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.tidb.schema.meta_reader import TableInfo, objects_in
+from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.schema.table_names import TableNames
+from bkctl.tidb.tablecodec import TablePart, hash_range
+
+# Finding a cause reads parts of the log again.
+_MOST_EXPLAINED = 200
+_COLUMN_FIELDS = ("id", "name", "default", "origin_default", "generated_expr_string")
+_TYPE_FIELDS = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems")
+
+
+class Judge:
+    """Judges the differences between `replayed` and a later side that has `tables`."""
+
+    def __init__(self, replayed: Replayed, tables: Sequence[TableInfo]) -> None:
+        self._replayed, self._tables = replayed, tables
+        self.names = TableNames.of([*replayed.base_tables, *tables])
+        self.handled: dict[Handled, list[str]] = {}
+
+    def note_omitted(self, expected: KeySet) -> None:
+        """List the tables that were not compared, because they are dropped or not in the base."""
+        ids = {each for table in self._tables for each in table.physical_ids}
+        ids |= {each for table in self._replayed.tables for each in table.physical_ids}
+        for table in self._replayed.base_tables:
+            for number, name in table.physical_names.items():
+                if number not in ids and (number == table.id or table.id in ids):
+                    self._note(Handled.DROPPED, name)
+        for table in self._tables:
+            if not table.database.is_system and keys_of_ids(table.physical_ids) - expected:
+                self._note(Handled.NOT_IN_BASE, table.full_name)
+
+    def changed_definitions(self, expected: KeySet, *, has_all_tables: bool) -> ReplayCounts:
+        """Compare the tables' definitions, for a later backup that has no meta keys."""
+        ours = {each.id: each for each in self._replayed.tables}
+        found = ReplayCounts()
+
+        def add(table: TableInfo, fault: Fault) -> None:
+            key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
+            found.groups[Group(table.id, 0, True)] = Tally({fault: 1}, [Example(key, fault, 0)])
+
+        for table in self._tables:
+            restored = ours.pop(table.id, None)
+            if table.database.is_system or not expected & keys_of_ids([table.id]):
+                continue
+            if restored is None:
+                add(table, Fault.MISSING)
+            elif _outline(restored) != _outline(table):
+                add(table, Fault.WRONG)
+        for table in ours.values() if has_all_tables else ():
+            if not table.database.is_system and table.document.get("state") == PUBLIC:
+                self.names.add(table)
+                add(table, Fault.EXTRA)
+        return found
+
+    def findings(self, counts: ReplayCounts) -> list[ReplayFinding]:
+        """Return what a restore would get wrong, users' tables first."""
+        system = {e for t in self._tables if t.database.is_system for e in t.physical_ids}
+        groups = sorted(
+            self._wrong_groups(counts),
+            key=lambda each: (not each.table_id or each.table_id in system, each.is_meta, each),
+        )
+        rest = iter(groups)
+        return [
+            *(self._finding(e, counts.groups[e], True) for e in islice(rest, _MOST_EXPLAINED)),
+            *(self._finding(each, counts.groups[each], False) for each in rest),
+        ]
+
+    def _wrong_groups(self, counts: ReplayCounts) -> Iterator[Group]:
+        current = TableNames.of(self._tables)
+        rebuilt: KeySet | None = None
+        for group in counts.groups:
+            if not group.index_id or group.table_id not in current.tables:
+                yield group
+                continue
+            table = current.tables[group.table_id]
+            index = current.indexes.get((group.table_id, group.index_id))
+            if index is None:
+                self._note(Handled.UNUSED_INDEX, table)
+                continue
+            if rebuilt is None:
+                gaps = self._replayed.gaps.indexes()
+                rebuilt = KeySet.of(keys for gap in gaps for keys in gap.keys.ranges)
+            part = TablePart(group.table_id, group.index_id)
+            if rebuilt.has(KeyRange(part.prefix, part.end)):
+                self._note(Handled.REBUILT, f"{index} of {table}")
+            else:
+                yield group
+
+    def _note(self, reason: Handled, name: str) -> None:
+        names = self.handled.setdefault(reason, [])
+        if name not in names[-1:]:
+            names.append(name)
+
+    def _finding(self, group: Group, tally: Tally, explains: bool) -> ReplayFinding:
+        if group.is_meta:
+            subject = Subject.SCHEMA if group.table_id else Subject.META
+        else:
+            subject = Subject.INDEX if group.index_id else Subject.ROWS
+        table = self.names.tables.get(group.table_id, "")
+        index = self.names.indexes.get((group.table_id, group.index_id), "")
+        cause, evidence = Cause.UNKNOWN, ""
+        if tally.last_ts:
+            is_older = tally.last_ts <= self._replayed.log.start_ts
+            cause = Cause.BEFORE_BASE if is_older else Cause.NOT_LOGGED
+        if explains and table and not group.is_meta:
+            gaps = self._replayed.gaps
+            if loads := gaps.loads(group.table_id):
+                cause, evidence = Cause.IMPORT, loads[0].evidence
+            elif evidence := gaps.excluded(group.table_id):
+                cause = Cause.FILTER
+        return ReplayFinding(subject, group.table_id, table, index, tally, cause, evidence)
+
+
+def _outline(table: TableInfo) -> object:
+    """Return the parts of a definition that every version of br copies unchanged."""
+    columns = [
+        [column.get(each) for each in _COLUMN_FIELDS]
+        + [kind.get(each) for each in _TYPE_FIELDS if isinstance(kind := column.get("type"), dict)]
+        for column in objects_in(table.document, "cols")
+        if column.get("state") == PUBLIC
+    ]
+    return table.full_name, table.partitions, table.indexes, columns

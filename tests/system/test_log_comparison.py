@@ -1,0 +1,150 @@
+"""Compare a real log with later backups and with its store: no false alarm, and no miss."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import tarfile
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+import zstandard
+
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.tablecodec import part_of
+from tests.support.br import log_faults
+from tests.support.console import bkctl
+from tests.support.inline_execution import inline
+from tests.support.oracles import require_shared
+from tests.support.soak import IS_SOAK, rounds
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
+
+FAULTS = log_faults.remove_flush, log_faults.remove_record, log_faults.change_value
+
+
+def take(source: Path, folder: Path) -> Path:
+    shutil.copytree(source, folder, copy_function=shutil.copyfile)
+    for each in (folder, *folder.rglob("*")):
+        each.chmod(0o700)
+    return folder
+
+
+class Real:
+    """The real store and its log, and a repository with br's backup and bkctl's of the end."""
+
+    def __init__(self, folder: Path) -> None:
+        self.shared = require_shared() / "pitr"
+        self.log, self.store, self.repo = self.shared / "log", folder / "tikv1", folder / "repo"
+        with zstandard.open(self.shared / "truth.json.zst") as file:
+            self.moments = {each["label"]: each["ts"] for each in json.load(file)["moments"]}
+        with (
+            zstandard.open(self.shared / "stores.tar.zst") as file,
+            tarfile.open(fileobj=file, mode="r|") as archive,
+        ):
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+            archive.extractall(folder)
+        take(self.shared / "full", self.repo / "br")
+        with inline():
+            self.back_up(self.repo, "end")
+            self.back_up(folder / "own", "full")
+        self.own = folder / "own"
+        take(self.repo / "end", self.own / "end")
+
+    def back_up(self, repo: Path, label: str, *options: object) -> None:
+        source = "--db", self.store, "--region-map", "store", "--end-ts", self.moments[label]
+        outcome = bkctl("backup", *source, "--storage", repo, "--name", label, *options)
+        assert outcome.code == 0, outcome.stderr
+
+
+@pytest.fixture(scope="module")
+def real(tmp_path_factory: pytest.TempPathFactory) -> Real:
+    return Real(tmp_path_factory.mktemp("pitr"))
+
+
+def compare(repo: Path, log: Path, *options: object) -> tuple[int, list[dict]]:
+    outcome = bkctl("verify", "--storage", repo, "--log", log, "--json", *options)
+    return outcome.code, outcome.document[-1].get("log_comparisons", [])
+
+
+def test_an_intact_log_equals_the_later_backup_and_the_store(real: Real) -> None:
+    code, (backup, store) = compare(real.repo, real.log, "--against", real.store)
+    assert code == 0
+    assert [(e["base"], e["later"]) for e in (backup, store)] == [("br", "end"), ("end", None)]
+    assert backup["handled"] == {
+        "dropped_table": ["bazaar.queue", "bazaar.legacy"],
+        "rebuilt_index": ["by_money of bazaar.members"],
+    }
+    assert (backup["undecided_keys"], store["undecided_keys"]) == (0, 0)
+    assert 0 < backup["read_keys"] <= store["read_keys"]
+
+
+@pytest.mark.parametrize("options", [("--incremental",), ()] if IS_SOAK else [("--incremental",)])
+def test_no_false_alarm_at_any_moment(real: Real, tmp_path: Path, options: tuple[str]) -> None:
+    labels = list(real.moments) if IS_SOAK else ["full", "after_split_and_index"]
+    for number, label in enumerate(labels):
+        real.back_up(tmp_path, label, *(options if number else ()))
+    code, found = compare(tmp_path, real.log, "--all")
+    assert code == 0, found
+    assert {e["later"]: e["base"] for e in found} == dict(zip(labels[1:], labels, strict=False))
+    assert all(each["complete"] and not each["undecided_keys"] for each in found)
+    for label in labels[2:]:
+        pair = take(real.repo / "br", tmp_path / f".{label}" / "br").parent
+        real.back_up(pair, label)
+        code, (each,) = compare(pair, real.log)
+        assert (code, each["undecided_keys"]) == (0, 0), each
+
+
+def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path) -> None:
+    repo = take(real.repo / "br", tmp_path / "repo/br").parent
+    real.back_up(repo, "log_start")
+    code, (found,) = compare(repo, real.log, "br")
+    assert (code, found["base"], found["later"]) == (0, "log_start", "br")
+    log = take(real.log, tmp_path / "log")
+    shutil.rmtree(log / "v1/backupmeta")
+    for each in list(log.rglob("*.log")):
+        each.unlink()
+    code, (found,) = compare(repo, log)
+    assert code == 5
+    assert any(each["table"].startswith("bazaar.") for each in found["findings"])
+
+
+@pytest.mark.parametrize("seed", range(rounds(3, 150)))
+def test_each_fault_is_found_with_its_rows(real: Real, tmp_path: Path, seed: int) -> None:
+    rng, log = random.Random(seed), take(real.log, tmp_path / "log")
+    FAULTS[seed % 3](log, rng)
+    side = rng.choice(["br", "own", "store"]) if IS_SOAK else ["br", "own", "store"][seed]
+    repo = {"br": real.repo, "own": real.own, "store": real.shared / "full"}[side]
+    code, (found,) = compare(repo, log, *(("--against", real.store) if side == "store" else ()))
+
+    base = dict(open_chain(LocalStorage(real.own), "full").pairs(b"", b""))
+    times = real.moments["full"], found["end_ts"]
+    true, given = (base | log_faults.changes(each, *times) for each in (real.log, log))
+    tables = open_chain(LocalStorage(real.own), "end").tables()
+    names = {i: name for table in tables for i, name in table.physical_names.items()}
+    indexes = {(i, e.id): e.name for t in tables for i in t.physical_ids for e in t.indexes}
+    wrong = defaultdict(list)
+    for key in sorted(key for key in {*true, *given} if true.get(key) != given.get(key)):
+        if (part := part_of(key)) is None:
+            wrong["meta"].append(key.hex().upper())
+        elif part.table_id in names:
+            index = part.index_id and indexes.get((part.table_id, part.index_id), "dropped")
+            if index not in ("dropped", "by_money"):
+                wrong[names[part.table_id], index].append(key.hex().upper())
+
+    meta = [each for each in found["findings"] if each["subject"] in ("schema", "meta_keys")]
+    rest = {(e["table"], e["index"]): e for e in found["findings"] if e not in meta}
+    assert code == 5 if wrong else not found["findings"]
+    assert {e["key"] for each in meta for e in each["examples"]} <= set(wrong["meta"])
+    assert bool(meta) == bool(wrong.pop("meta"))
+    # Without the DDL that added it, a restore would not rebuild the index.
+    if meta:
+        rest.pop(("bazaar.members", "by_money"), None)
+    assert rest.keys() == wrong.keys()
+    for place, keys in wrong.items():
+        each = rest[place]
+        assert each["missing"] + each["extra"] + each["wrong_value"] == len(keys)
+        assert [example["key"] for example in each["examples"]] == keys[:5]
