@@ -132,7 +132,7 @@ def take_backup(
 
 def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) -> Report:
     context, notify = source.context, source.context.notify
-    request = request.for_stores(source.stores)
+    request = request.for_stores(source.stores).with_replicas(source.request.replicas)
     with _open_repository(request, source) as (storage, lock):
         source.refresh()  # The wait for the repository lock can be long.
         requested_scope = _with_named_keys(request, source)

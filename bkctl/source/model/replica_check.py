@@ -111,7 +111,8 @@ class ReplicaCheck(Struct, frozen=True):
     def notes(self) -> tuple[str, ...]:
         """The result in a few messages, for the report of a backup."""
         keys = sum(each.count for each in self.differences)
-        verdict = f"{keys:,} keys differ" if self.differences else "they agree"
+        differ = "1 key differs" if keys == 1 else f"{keys:,} keys differ"
+        verdict = differ if self.differences else "they agree"
         note = f"the replicas of {self.regions:,} Regions were compared, and {verdict}"
         return (note, self.gaps) if self.gaps else (note,)
 

@@ -186,9 +186,10 @@ def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int
     if request.gc_hold is not None and request.gc_hold.is_set:
         return end_ts
     point = stored_safe_point(stores)
-    if point is None:
+    is_live = any(source.is_live for source in stores.sources)
+    if point is None and (is_live or request.gc_safe_point is None):
         point = compose(int(started_at * 1000))
-    return max(end_ts, point, request.gc_safe_point or 0)
+    return max(end_ts, point or 0, request.gc_safe_point or 0)
 
 
 class _Progress(Listener):

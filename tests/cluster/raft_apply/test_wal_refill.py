@@ -123,7 +123,8 @@ def test_borrowed_entries_do_not_hide_a_raft_snapshot_in_the_gap(tmp_path: Path)
         return SimpleNamespace(salvage=lambda keep_from: SalvagedLog(log))
 
     request = ReadLog(tmp_path, tmp_path, tmp_path, tells=False, salvages=True)
-    opened = _OpenLog(request, store.kv, pinned(store.log), [pinned(other.log)], before)
+    opened = _OpenLog(request, store.kv, pinned(store.log), before)
+    opened.borrow([other.log])
     assert opened.unfilled == [(b"zm", b"{")]
 
 
