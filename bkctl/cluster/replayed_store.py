@@ -14,8 +14,11 @@ from bkctl.cluster.raft_apply.replayer import RaftReplayer, data_dir_of
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
 from bkctl.errors import DamagedStoreError
+from bkctl.store.datadir.damage import DATA_END, DATA_START
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.format.version_state import Span
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.snapshot.removed_files import doubts, held_parts, refusal
 
 
 class RaftSource(Source):
@@ -73,6 +76,7 @@ class RaftSource(Source):
         self.replica_statuses = self._raft.replica_statuses
         if self._raft.place is None and not (self.is_log_ignored or self.replica_statuses):
             self._refuse_missing_log()
+        self._check_removed_files()
         # A running store can compact its log between the snapshots of the KV store and of the log.
         if not self.is_live and any(
             each.needs_compacted and not each.trouble for each in self.replica_statuses
@@ -81,6 +85,39 @@ class RaftSource(Source):
                 f"{self.path}: {LOST_WAL}, and TiKV would refuse to start; the missing writes "
                 "were restored from compacted entries that are still on disk"
             )
+
+    def held_spans(self) -> list[Span]:
+        """Return the sorted, half-open ranges of data keys of which the store has a replica.
+
+        That is all keys if the replicas are unknown.
+        """
+        if not self.replica_statuses:
+            return [(DATA_START, DATA_END)]
+        spans: list[Span] = []
+        for start, end in sorted(
+            (DATA_START + each.start_key, DATA_START + each.end_key if each.end_key else DATA_END)
+            for each in self.replica_statuses
+            if each.has_data
+        ):
+            if spans and start <= spans[-1][1]:
+                spans[-1] = spans[-1][0], max(end, spans[-1][1])
+            else:
+                spans.append((start, end))
+        return spans
+
+    def _check_removed_files(self) -> None:
+        """Raise CorruptionError if a repair tool has removed an SST file that a replica needs.
+
+        In salvage mode, record the keys as uncertain instead.
+        """
+        view = self._view
+        held = self.held_spans() if view.removed_files else []
+        for file in view.removed_files:
+            if not self.options.salvages:
+                if any(held_parts(file, held)):
+                    raise refusal(self.path, file)
+            elif file.name not in view.lost:
+                self.damage.uncertain += doubts(self.path, file, held)
 
     def __enter__(self) -> RaftSource:
         return self

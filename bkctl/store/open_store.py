@@ -35,7 +35,7 @@ from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.snapshot.damaged_files import LostKeys, heal, lost_values
-from bkctl.store.snapshot.lost_folder import check_lost_folder
+from bkctl.store.snapshot.lost_folder import check_lost_folder, copy_into
 from bkctl.store.snapshot.probe_process import (
     REGION_STATE_END,
     REGION_STATE_PREFIX,
@@ -363,6 +363,14 @@ class Source:
     def live_files(self) -> tuple[LiveFile, ...]:
         """Return the snapshot's SST files, including those created by replaying the logs."""
         return self._view.state.live_files
+
+    def add_untracked(self, path: Path, file: LiveFile) -> bool:
+        """Add a copy of the valid SST file `path` to the snapshot; return whether it is usable."""
+        view = self._view
+        added = copy_into(view, path, replace(file, number=view.state.next_file), self.open_file)
+        if added is not None:
+            view.add_files([added])
+        return added is not None
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         """Create a variant of the store snapshot that omits the SST `files`; return its directory.

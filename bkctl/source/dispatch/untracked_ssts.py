@@ -1,57 +1,139 @@
 """Detect data in untracked SST files, which are in a store's directory but not in its MANIFEST.
 
-A MANIFEST that is truncated exactly between two records looks valid, but describes an older store
-with less data. It is detected by untracked files whose records are nowhere else in the store. Files
-left by a killed flush or compaction are harmless: their records are still in the WAL or in the
-input files.
+A MANIFEST that is truncated exactly between two records, or was rewritten without a file, looks
+valid, but describes a store with less data. It is detected by untracked files with keys of which
+the store has no record at all. Files left by a killed flush or compaction are harmless: their keys
+are still in the WAL or in the input files, even if they were deleted since.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from bkctl.errors import AccessError, CorruptionError, StorageError
-from bkctl.store.datadir.damage import REBUILD_OPTIONS
-from bkctl.store.open_store import Source
+from bkctl.store.datadir.damage import DATA_START, REBUILD_OPTIONS, UncertainKeys
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.format.version_state import Span
+from bkctl.store.snapshot.removed_files import held_parts
+
+if TYPE_CHECKING:
+    from bkctl.cluster.replayed_store import RaftSource
+
+_SAMPLED_BLOCKS = 16
+_DELETIONS = (0x00, 0x07)
 
 
-def check_untracked_ssts(source: Source) -> None:
+class _Sample(Struct, frozen=True):
+    """The column family of an SST file, some keys that have values, and their newest sequence."""
+
+    family: str
+    keys: list[bytes]
+    sequence: int
+    is_ingested: bool
+
+
+def check_untracked_ssts(source: RaftSource) -> None:
     """Raise CorruptionError if the store has data in an SST file that its MANIFEST does not list.
 
-    A backup would silently miss that data. Unlisted files that are mere leftovers are accepted.
+    A backup would silently miss that data. Unlisted files that are mere leftovers are accepted. In
+    salvage mode, a file that needs no rebuilt MANIFEST is read, and its keys are uncertain.
     """
+    options = source.options
+    held = source.held_spans() if source.unknown_files else []
     for path in source.unknown_files:
-        what = _lost_records(path, source)
-        if what:
-            raise CorruptionError(
-                f"{path}: this SST file contains {what}, but {source.manifest.name} does not list "
-                "it: the MANIFEST is truncated or is an old copy; use --recovery point-in-time "
-                "to back up only the data that the MANIFEST lists, or "
-                f"{REBUILD_OPTIONS} to read all files"
-            )
+        if (sample := _sample(path, source)) is None:
+            continue
+        # A rebuild has already compared the file's sequence numbers with the WAL.
+        if sample.sequence > source.last_sequence and not options.rebuilds:
+            raise _refusal(path, "records newer than any in the store", source)
+        if source.is_live or sample.family not in source.families:
+            continue
+        if (key := _absent_key(sample, held, source)) is None:
+            continue
+        if not options.salvages or sample.is_ingested:
+            what = f"key {key.hex().upper()}, which is missing from the store"
+            raise _refusal(path, what, source)
+        _salvage(path, held, source)
 
 
-def _lost_records(path: Path, source: Source) -> str:
-    """Check an SST file that the MANIFEST does not list for data that a backup would miss.
+def _refusal(path: Path, what: str, source: RaftSource) -> CorruptionError:
+    return CorruptionError(
+        f"{path}: this SST file contains {what}, but {source.manifest.name} does not list "
+        "it: the MANIFEST is truncated or is an old copy; use --recovery point-in-time "
+        "to back up only the data that the MANIFEST lists, or "
+        f"{REBUILD_OPTIONS} to read all files"
+    )
 
-    Return a phrase for the error message, such as "records newer than any in the store". Return ""
-    if no such data is found, or if the file cannot be read.
-    """
-    from bkctl.sst.read.reader import SstReader  # Imported late, because it loads NumPy.
 
-    trailers: list[int] = []
+def _sample(path: Path, source: RaftSource) -> _Sample | None:
+    """Read evenly spaced blocks of an SST file; return None if the file cannot be read."""
+    # Imported late, because they load NumPy.
+    from bkctl.sst.format.properties import EXTERNAL_VERSION
+    from bkctl.sst.read.reader import SstReader
+
+    sampled: set[bytes] = set()
+    sequence = 0
+    # On a running store, only the sequence numbers are compared.
+    steps = 1 if source.is_live else _SAMPLED_BLOCKS - 1
     try:
         with source.open_file(path) as file:
             reader = SstReader(file, str(path), ingested=True)
-            family = reader.properties.column_family_name
-            blocks = list(reader.blocks())
-            first, _ = reader.read_entries(blocks[0], trailers)
-            last, _ = reader.read_entries(blocks[-1], trailers)
+            properties, blocks = reader.properties, list(reader.blocks())
+            for place in sorted({step * (len(blocks) - 1) // steps for step in range(steps + 1)}):
+                trailers: list[int] = []
+                keys, _ = reader.read_entries(blocks[place], trailers, ahead=False)
+                sequence = max(sequence, max(trailers, default=0) >> 8)
+                kinds = zip(keys, trailers, strict=True)
+                puts = [key for key, trailer in kinds if trailer & 0xFF not in _DELETIONS]
+                sampled.update(puts[:1], puts[-1:])
     except (AccessError, CorruptionError, StorageError, IndexError):
-        return ""
-    if max(trailer >> 8 for trailer in trailers) > source.last_sequence:
-        return "records newer than any in the store"
-    if source.is_live or family not in source.families:
-        return ""
-    missing = source.missing(family, (first[0], last[-1]))
-    return f"key {missing[0].hex().upper()}, which is missing from the store" if missing else ""
+        return None
+    is_ingested = EXTERNAL_VERSION in properties.user
+    return _Sample(properties.column_family_name, sorted(sampled), sequence, is_ingested)
+
+
+def _absent_key(sample: _Sample, held: Sequence[Span], source: RaftSource) -> bytes | None:
+    """Return a sampled key that the store needs, and of which it does not even have a deletion."""
+    from bkctl.store.scan.decoded_blocks import UnreadableError
+    from bkctl.store.scan.point_lookup import Lookup
+    from bkctl.store.scan.table_cache import Tables
+
+    needed = [key for key in sample.keys if key < DATA_START or _is_within(key, held)]
+    with closing(Tables(source.db_dir)) as tables:
+        for key in source.missing(sample.family, needed):
+            # If only RocksDB can read the files, its answer stands.
+            with suppress(UnreadableError):
+                if Lookup(tables, sample.family, key, key + b"\0").has_record(key):
+                    continue
+            return key
+    return None
+
+
+def _is_within(key: bytes, spans: Sequence[Span]) -> bool:
+    place = bisect_right(spans, key, key=lambda span: span[0])
+    return place > 0 and key < spans[place - 1][1]
+
+
+def _salvage(path: Path, held: Sequence[Span], source: RaftSource) -> None:
+    """Add an untracked file to the snapshot if it is valid, and record its keys as uncertain."""
+    from bkctl.sst.check.salvage import find_damage
+    from bkctl.store.rescue.survey import survey_sst
+
+    facts = survey_sst(path, source.open_file, lambda: None)
+    keys = facts.smallest_key, facts.largest_key
+    file = LiveFile(facts.number, facts.family, 0, facts.size, *keys, facts.largest_sequence)
+    with source.open_file(path) as reader:
+        is_valid = not find_damage(reader, str(path), file.smallest_key)
+    is_read = is_valid and source.add_untracked(path, file)
+    why = (
+        f"{path}: {source.manifest.name} does not list this file, which has records that the store "
+        f"lacks; {'they are read, but ' if is_read else ''}rows may be missing, outdated or "
+        "already deleted"
+    )
+    source.damage.uncertain += (UncertainKeys(why, *each) for each in held_parts(file, held))

@@ -6,6 +6,8 @@ from msgspec import Struct
 
 DATA_START, DATA_END = b"z", b"{"
 """The bounds of all user data among the keys that RocksDB stores."""
+LOST = "lost"
+"""The directory to which RocksDB's repair moves the files that it does not use."""
 REBUILD_OPTIONS = "--skip-damaged --recovery rebuild"
 """The options that error messages advise if a store's metadata is lost."""
 

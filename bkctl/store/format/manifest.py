@@ -389,12 +389,12 @@ class VersionSet:
         for family_id, family in self.families.items():
             for number in changed:
                 if (entry := family.files.get(number)) is not None:
-                    found[number] = _live_file(entry, family_id, family.name)
+                    found[number] = live_file(entry, family_id, family.name)
         return found
 
     def _live_files(self) -> tuple[LiveFile, ...]:
         return tuple(
-            _live_file(entry, family_id, family.name)
+            live_file(entry, family_id, family.name)
             for family_id, family in self.families.items()
             for entry in family.files.values()
         )
@@ -425,7 +425,8 @@ class VersionSet:
         )
 
 
-def _live_file(entry: bytes, family_id: int, family: str) -> LiveFile:
+def live_file(entry: bytes, family_id: int, family: str) -> LiveFile:
+    """Decode the MANIFEST entry of an SST file."""
     file = decode_file(entry)
     return LiveFile(
         file.number,

@@ -84,6 +84,14 @@ class Lookup:
             return None
         return StoredValues(_gathered(found, source, row), is_blob)
 
+    def has_record(self, key: bytes) -> bool:
+        """Return whether any SST file has a record of `key`, even a deletion; raise like `find`."""
+        for run, largest in zip(self._runs, self._largest, strict=True):
+            blocks, _ = self._read(run, largest, [key], np.zeros(1, np.int64), 1)
+            if blocks and search(records(blocks).keys, ByteStrings.of([key]))[1][0]:
+                return True
+        return False
+
     def _read(
         self,
         run: SortedRun,

@@ -28,13 +28,16 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.sst.format.file_reader import Pread
+from bkctl.store.datadir.damage import DATA_START
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import allow_descriptors, reading
-from bkctl.store.format.manifest import LiveFile, VersionSet
+from bkctl.store.format.manifest import LiveFile, ManifestState
+from bkctl.store.format.removals import RemovalTracker
 from bkctl.store.format.version_edit import NEXT_FILE, decode_edit
 from bkctl.store.format.wal_files import HeldLogs, OpenLog, file_numbers
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.named_manifest import FollowedManifest, NamedManifest
+from bkctl.store.snapshot.removed_files import find_removals, refusal
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, BlobFileSet
 
 if TYPE_CHECKING:
@@ -89,10 +92,6 @@ class _FileSet(Generic[_File]):
                 del self._unopened[number]
 
 
-def _describe_sst(file: LiveFile) -> str:
-    return f"the MANIFEST lists this file ({file.size} bytes, column family {file.family})"
-
-
 def _describe_blob(file: BlobFileMeta) -> str:
     return f"titandb's MANIFEST lists this file ({file.size} bytes)"
 
@@ -105,6 +104,8 @@ class Capture:
     - `manifest`: RocksDB's MANIFEST, and the state that it describes.
     - `logs`: the WAL files that this state needs, oldest first. They stay open until `close`.
     - `listed_ssts`: the numbers of the SST files in the directory, shortly before that state.
+    - `removed`: the SST files that a repair tool has removed from a stopped store's MANIFEST. For a
+      rescue, the state lists them again.
     """
 
     def __init__(
@@ -122,13 +123,13 @@ class Capture:
         With `point_in_time`, a truncated final record of a MANIFEST is ignored. For a stopped
         store, `rescue` may choose the MANIFEST and the blob files.
         """
-        self._layout, self._rescue = layout, rescue
-        self._ssts = _FileSet(held, _describe_sst)
+        self._layout, self._rescue, self._pread = layout, rescue, pread
+        self._ssts = _FileSet(held, self._describe_sst)
         self._blobs = _FileSet(held_blobs, _describe_blob)
         named = partial(NamedManifest, layout.db_dir, layout.at_rest)
         self.manifest = FollowedManifest(
             named if rescue is None else rescue.manifest,
-            VersionSet,
+            RemovalTracker,
             pread,
             torn_tail_ok=point_in_time,
         )
@@ -143,6 +144,13 @@ class Capture:
         self.has_titan = False
         self.logs: tuple[OpenLog, ...] = ()
         self.listed_ssts: list[int] = []
+        self.removed: tuple[LiveFile, ...] = ()
+
+    def _describe_sst(self, file: LiveFile) -> str:
+        what = "the MANIFEST lists this file"
+        if file in self.removed:
+            what = "the MANIFEST listed this file until a repair tool removed it"
+        return f"{what} ({file.size} bytes, column family {file.family})"
 
     def run(self, is_cancelled: Callable[[], bool], *, is_live: bool) -> None:
         """Capture the store's current state; may be called again for a newer one.
@@ -154,7 +162,7 @@ class Capture:
         for number in range(_ROUNDS):
             if number and is_cancelled():
                 raise CancelledError(0)
-            self._round(lists=not number)
+            self._round(lists=not number, is_live=is_live)
             if self._moved_on():
                 continue
             unfinished = self._titan.problem or self.manifest.problem
@@ -171,10 +179,12 @@ class Capture:
             "RocksDB checkpoint of it"
         )
 
-    def _round(self, *, lists: bool) -> None:
+    def _round(self, *, lists: bool, is_live: bool) -> None:
         self._note_blobs()
         is_new = self.manifest.advance()
         versions, db_dir = self.manifest.versions, self._layout.db_dir
+        if is_new and not is_live:
+            self._note_removals()
         self._ssts.note(versions.take_changes(), is_complete=is_new)
         if is_new:
             count = self._ssts.unopened_count + self._blobs.unopened_count
@@ -194,6 +204,18 @@ class Capture:
             self._layout.at_rest.refresh()
         self.logs = self._logs.measure()
 
+    def _note_removals(self) -> None:
+        versions, path = self.manifest.versions, self.manifest.named.path
+        removals = find_removals(self._layout, path, versions, self._pread)
+        self.removed = tuple(each.file for each in removals)
+        if self._rescue is not None:
+            versions.undo(removals)
+            return
+        for file in self.removed:
+            # The Region records decide whether other files are needed; this one has metadata.
+            if file.smallest_key < DATA_START:
+                raise refusal(self._layout.db_dir, file)
+
     def _note_blobs(self) -> None:
         self.has_titan = self.has_titan or _has_titan_files(self._layout.db_dir / FOLDER)
         if not self.has_titan:
@@ -204,6 +226,25 @@ class Capture:
         elif self._rescued_blobs is None:
             self._rescued_blobs = self._rescue.blob_files()
             self._blobs.note({file.number: file for file in self._rescued_blobs}, is_complete=True)
+
+    def untracked(self, state: ManifestState) -> list[int]:
+        """Return the SST files in the directory that the captured `state` does not explain."""
+        numbers = set(self.listed_ssts) - state.known_numbers - {f.number for f in self.removed}
+        first = state.log_history.next_file
+        if numbers and first < state.next_file and self._is_continued(first):
+            # A reader can still pin files that the previous MANIFEST has deleted.
+            return sorted(number for number in numbers if number >= first)
+        return sorted(numbers)
+
+    def _is_continued(self, first: int) -> bool:
+        """Return whether the MANIFEST, whose first file number is `first`, replaced a full one.
+
+        RocksDB writes an OPTIONS file after the MANIFEST with which it opens a store.
+        """
+        with reading(self._layout.db_dir):
+            names = [path.name for path in self._layout.db_dir.glob("OPTIONS-*")]
+        numbers = [int(digits) for name in names if (digits := name.partition("-")[2]).isdecimal()]
+        return max(numbers, default=first) < first - 1
 
     def has_unlogged_changes(self) -> bool:
         """Return whether the store may have changed since `run` in a way that its WAL lacks.

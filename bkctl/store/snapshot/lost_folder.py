@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError
 from bkctl.process.temp_space import require_temp_space
-from bkctl.store.datadir.damage import DATA_END, DATA_START, UncertainKeys
+from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
 from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.damaged_files import Tolerant, copy_of
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from bkctl.store.format.wal_reader import Opener
     from bkctl.store.rescue.set_aside import LostFolder, SetAside
 
-LOST = "lost"
 _READ_FAMILIES = ("default", "write")
 
 
@@ -54,7 +53,7 @@ def check_lost_folder(
         files = list(unsafe)
     added: list[LiveFile] = []
     for found in files:
-        file = _copy_into(snapshot, found, opened)
+        file = copy_into(snapshot, found.path, found.listed, opened) if found.listed else None
         added += [file] if file else []
         effect = "its valid records are read, but rows" if file else "rows"
         cause = _cause(found.path, found.what)
@@ -127,17 +126,19 @@ def _affected(found: SetAside) -> tuple[bytes, bytes]:
     return file.smallest_key, file.largest_key + b"\0" if found.is_bounded else DATA_END
 
 
-def _copy_into(snapshot: StoreSnapshot, found: SetAside, opened: Opener) -> LiveFile | None:
+def copy_into(
+    snapshot: StoreSnapshot, path: Path, file: LiveFile, opened: Opener
+) -> LiveFile | None:
     """Copy an SST file into the snapshot if it can be used, and return its entry for level 0."""
-    file, state = found.listed, snapshot.state
+    state = snapshot.state
     ids = {each.name: each.id for each in state.family_logs if each.name in _READ_FAMILIES}
-    if file is None or file.family not in ids:
+    if file.family not in ids:
         return None
     if any(each.number == file.number for each in state.live_files):
         return None
-    require_temp_space(snapshot.db_dir, file.size, f"{found.path}: a copy")
+    require_temp_space(snapshot.db_dir, file.size, f"{path}: a copy")
     try:
-        reader = opened(found.path)
+        reader = opened(path)
     except (CorruptionError, StorageError):
         return None
     with reader:

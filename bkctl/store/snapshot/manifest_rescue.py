@@ -58,7 +58,7 @@ class _RebuiltManifest(NamedManifest):
 class ManifestRescue:
     """Finds the SST and blob files of a stopped store, and records its findings in `damage`.
 
-    `is_complete` says that no SST file with data outside the chosen MANIFEST remains to be checked.
+    `is_complete` says that the MANIFEST was rebuilt, so no untracked SST file needs to be checked.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class ManifestRescue:
         self._layout, self._private, self._damage = layout, private, damage
         self._point_in_time, self._rebuilds = point_in_time, rebuilds
         self._directory = StoreDirectory(layout, pread, is_cancelled)
-        self.is_complete = rebuilds
+        self.is_complete = False
 
     def manifest(self) -> NamedManifest:
         """Return RocksDB's MANIFEST; a rebuilt one is written into the snapshot's directory.
@@ -195,6 +195,7 @@ class ManifestRescue:
         directory = self._directory
         old = named or next(reversed(directory.manifests.values()), None)
         rebuilt = rebuild(directory, self._valid_prefix(old))
+        self.is_complete = True
         reasons = [f"{problem}; the list of files was rebuilt from the SST files, so {_REAPPEAR}"]
         reasons += (f"{error}; the file's keys are unknown" for error in rebuilt.unreadable)
         self._damage.uncertain += map(UncertainKeys, reasons)

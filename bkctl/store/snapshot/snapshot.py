@@ -83,6 +83,7 @@ class StoreSnapshot:
     - `state`: the parsed MANIFEST, which lists the live files.
     - `manifest`: the path of the store's own MANIFEST, for messages.
     - `unknown_files`: the SST files in the store that its MANIFEST never mentions.
+    - `removed_files`: the SST files that a repair tool has removed from that MANIFEST.
     - `is_live`: whether another process had the store open.
     - `held`, `held_blobs`: the SST and blob files that are held open.
     - `guard`: releases them if they take too much space on a running store's volume.
@@ -365,8 +366,9 @@ class StoreSnapshot:
         if layout.recycles_wal:
             self.guard.start()
             on_captured(self)
+        self.removed_files = capture.removed
         if rescue is None or not rescue.is_complete:
-            unknown = sorted(set(capture.listed_ssts) - self.state.known_numbers)
+            unknown = capture.untracked(self.state)
             self.unknown_files = tuple(self.source / f"{number:06}.sst" for number in unknown)
 
     def _lineage(self) -> Lineage:

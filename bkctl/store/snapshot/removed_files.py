@@ -1,0 +1,111 @@
+"""Refuse a stopped store from which a repair tool has removed SST files, or read them all the same.
+
+In salvage mode, the snapshot lists such a file again, and treats it like any other if it is corrupt
+or missing. Its keys are uncertain, because the store as TiKV would open it has other rows there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from bkctl.codec.log import read_records
+from bkctl.errors import CorruptionError, SourceError
+from bkctl.sst.format.file_reader import Pread
+from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
+from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.open_and_link import reading
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.format.removals import Removal, RemovalTracker
+from bkctl.store.format.version_edit import NEXT_FILE
+from bkctl.store.format.version_state import Span
+from bkctl.store.format.wal_files import file_numbers
+from bkctl.store.snapshot.named_manifest import NamedManifest
+
+_REMOVED = "a repair tool has removed this file from the MANIFEST"
+
+
+def find_removals(
+    layout: StoreLayout, manifest: Path, versions: RemovalTracker, pread: Pread
+) -> list[Removal]:
+    """Return the removals since RocksDB last had the store open; `versions` is from `manifest`.
+
+    Files that were moved to `lost/` are left to the check of that directory.
+    """
+    found = _all_removals(layout, manifest, versions, pread)
+    with reading(layout.db_dir):
+        return [
+            each
+            for each in found
+            if (layout.db_dir / each.file.name).exists()
+            or not (layout.db_dir / LOST / each.file.name).exists()
+        ]
+
+
+def _all_removals(
+    layout: StoreLayout, manifest: Path, versions: RemovalTracker, pread: Pread
+) -> list[Removal]:
+    found = list(versions.removals)
+    if not found or not found[0].starts_manifest:
+        return found
+    with reading(layout.db_dir):
+        names = [path.name for path in layout.db_dir.glob("MANIFEST-*[0-9]")]
+        is_on_disk = found[0].file.number in file_numbers(layout.db_dir, "sst")
+    older = sorted((name for name in names if _order(name) < _order(manifest.name)), key=_order)
+    if not (older or is_on_disk):
+        return found[1:]  # RocksDB has replaced a full MANIFEST, and deleted both files itself.
+    known = {number for family in versions.families.values() for number in family.files}
+    known.update(each.file.number for each in found)
+    # Each run of the tool leaves one MANIFEST.
+    for name in reversed(older):
+        earlier = _removals_in(NamedManifest(layout.db_dir, layout.at_rest, name), pread)
+        found += (each for each in earlier if each.file.number not in known)
+        known.update(each.file.number for each in earlier)
+        if not earlier or not earlier[0].starts_manifest:
+            break
+    return found
+
+
+def _order(name: str) -> tuple[int, str]:
+    return len(name), name
+
+
+def _removals_in(manifest: NamedManifest, pread: Pread) -> list[Removal]:
+    """Return the removals in an old MANIFEST that the tool has started, without reading others."""
+    versions = RemovalTracker()
+    # Without this MANIFEST, its removed file is still compared with the store as an untracked one.
+    with contextlib.suppress(CorruptionError, SourceError), manifest.opened() as descriptor:
+        for record in read_records(manifest.blocks(descriptor, 0, pread), manifest.path):
+            versions.apply(record)
+            if NEXT_FILE in versions.counters and not versions.removals:
+                break
+    return versions.removals
+
+
+def refusal(db_dir: Path, file: LiveFile) -> CorruptionError:
+    """Return the error for a store that needs the removed `file`."""
+    return CorruptionError(
+        f"{db_dir / file.name}: {_REMOVED}, so the store lacks its records (column family "
+        f"{file.family}, keys {file.smallest_key.hex().upper()} to "
+        f"{file.largest_key.hex().upper()}); do not start TiKV yet, because it deletes such files"
+    )
+
+
+def held_parts(file: LiveFile, held: Sequence[Span]) -> Iterator[Span]:
+    """Yield the half-open key ranges among `held` on which `file` has an effect."""
+    lower, upper = file.smallest_key, file.largest_key + b"\0"
+    if file.family == "raft":
+        lower, upper = DATA_START, DATA_END
+    for start, end in held:
+        if start < upper and lower < end:
+            yield max(start, lower), min(end, upper)
+
+
+def doubts(db_dir: Path, file: LiveFile, held: Sequence[Span]) -> list[UncertainKeys]:
+    """Return the keys among `held` that are uncertain because the removed `file` is read."""
+    why = (
+        f"{db_dir / file.name}: {_REMOVED}, and TiKV deletes it when it starts; its valid records "
+        "are read"
+    )
+    return [UncertainKeys(why, *keys) for keys in held_parts(file, held)]
