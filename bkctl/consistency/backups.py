@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.consistency.compare import TABLE_KEYS, compare
-from bkctl.consistency.locate import UnreadKeysError, locate
+from bkctl.consistency.compare import TABLE_KEYS, combined, judge, summed
+from bkctl.consistency.locate import located
 from bkctl.consistency.report import DAMAGED_SCHEMAS, NO_SCHEMAS, RowReport
 from bkctl.consistency.scans import scanning
 from bkctl.consistency.tables import select_tables, tables_in_meta_keys
@@ -50,8 +50,11 @@ def check_chain(
         return RowReport(obstacle=NO_SCHEMAS)
     source = replace(plan_chain(spec, reader, TABLE_KEYS), jobs=jobs, work_dir=work_dir)
     with scanning(source, tables, context, work_dir) as scan:
-        found = compare(source, tables, skipped, scan)
-        try:
-            return replace(found.report, mismatches=tuple(locate(source, found.suspects, scan)))
-        except UnreadKeysError as e:
-            return found.without_examples(e)
+        result = scan(TABLE_KEYS)
+        sums = summed(source, result)
+        report = located(source, list(judge(tables, sums)), scan)
+    errors = (*(each.message for each in result.failures), *sums.totals.errors.values())
+    report = combined([report, RowReport(errors=errors)], skipped)
+    if schemas.databases:
+        return report
+    return replace(report, counters=(), stale_counters=report.counters)

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from bkctl.consistency.messages import ROWS, PartId, Tally, Totals
 from bkctl.consistency.report import (
     CounterFinding,
     DecodeFinding,
     IndexFinding,
+    Place,
     RowReport,
     Skip,
     Skipped,
 )
-from bkctl.consistency.scans import Scan, read_keys
+from bkctl.consistency.scans import read_keys
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.tablecodec import TABLE, TablePart
 
 if TYPE_CHECKING:
     from bkctl.consistency.tables import CheckedIndex, CheckedTable, CheckedTables
-    from bkctl.errors import BkctlError
+    from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.scan.planned import PlannedSource
 
 TABLE_KEYS = KeySet((KeyRange(TABLE, b"u"),))
@@ -38,78 +38,109 @@ class Suspect(Struct, frozen=True):
     keys: KeySet | None
 
 
-class Comparison(Struct, frozen=True):
-    """The result of the first pass. The report does not have the `suspects` yet."""
-
-    report: RowReport
-    suspects: tuple[Suspect, ...]
-
-    def without_examples(self, error: BkctlError) -> RowReport:
-        """Return the report for a check whose later passes have failed."""
-        mismatches = tuple(each.finding for each in self.suspects)
-        return replace(self.report, mismatches=mismatches, errors=(*self.report.errors, str(error)))
-
-
-def compare(
-    source: PlannedSource, tables: CheckedTables, skipped: Iterable[Skipped], scan: Scan
-) -> Comparison:
-    """Scan the tables. An index is judged only if all of its entries and rows could be read."""
-    result, totals = scan(TABLE_KEYS), Totals()
-    while result.contents:
-        totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=Totals))
-    damaged = KeySet.of(each.keys for each in (*source.lost, *source.omitted, *source.uncertain))
-    failed = (each.backup_range for each in result.failures)
-    damaged |= KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in failed)
-    judge = _Judge(totals, read_keys(source, result), damaged)
-    for table in tables:
-        judge.add(table)
-    absent = {each.place for each in judge.skipped if each.reason is Skip.NOT_COVERED}
-    names = {(each.database, each.table) for each in absent}
-    own = (each for each in skipped if (each.place.database, each.place.table) not in names)
-    report = RowReport(
-        judge.tables,
-        judge.indexes,
-        sum(tally.rows for (_, index_id), tally in totals.tallies.items() if index_id == ROWS),
-        sum(tally.entries for tally in totals.tallies.values()),
-        undecodable=tuple(judge.undecodable),
-        counters=tuple(judge.counters),
-        skipped=(*judge.skipped, *own),
-        errors=tuple(dict.fromkeys(each.message for each in result.failures)),
-    )
-    return Comparison(report, tuple(judge.suspects))
-
-
-class _Judge:
-    """Collects the findings of one table after the other.
+class Summed(Struct, frozen=True):
+    """The result of the first pass.
 
     `read` are the keys that were read and are certain, and `damaged` some of the others.
     """
 
-    def __init__(self, totals: Totals, read: KeySet, damaged: KeySet) -> None:
-        self._totals, self._read, self._damaged = totals, read, damaged
-        self.tables = self.indexes = 0
-        self.suspects, self.skipped = list[Suspect](), list[Skipped]()
-        self.undecodable, self.counters = list[DecodeFinding](), list[CounterFinding]()
+    totals: Totals
+    read: KeySet
+    damaged: KeySet
 
-    def add(self, table: CheckedTable) -> None:
+
+class Verdict(Struct, frozen=True):
+    """What the first pass shows of one table. The report does not have the `suspects` yet.
+
+    `may_lag` means that the table was read from replicas that may lack recent writes.
+    """
+
+    table_id: int
+    place: Place
+    keys: KeySet
+    report: RowReport
+    suspects: tuple[Suspect, ...]
+    may_lag: bool = False
+
+
+def summed(source: PlannedSource, result: RunResult) -> Summed:
+    """Add up the summaries of a first pass, and remove them from `result`."""
+    totals = Totals()
+    while result.contents:
+        totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=Totals))
+    unsure = (*source.lost, *source.omitted, *source.uncertain, *result.lost)
+    failed = (each.backup_range for each in result.failures)
+    damaged = KeySet.of(each.keys for each in unsure)
+    damaged |= KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in failed)
+    return Summed(totals, read_keys(source, result), damaged)
+
+
+def judge(tables: CheckedTables, sums: Summed) -> Iterator[Verdict]:
+    """Judge each table; an index only if all of its entries and rows could be read."""
+    return (_Judge(sums).verdict(table) for table in tables)
+
+
+def combined(reports: Sequence[RowReport], skipped: Iterable[Skipped] = ()) -> RowReport:
+    """Return the sum of reports, with what the tables' definitions have excluded (`skipped`)."""
+    found = [each for report in reports for each in report.skipped]
+    absent = {(e.place.database, e.place.table) for e in found if e.reason is Skip.NOT_COVERED}
+    found += (each for each in skipped if (each.place.database, each.place.table) not in absent)
+    return RowReport(
+        sum(each.tables for each in reports),
+        sum(each.indexes for each in reports),
+        sum(each.rows for each in reports),
+        sum(each.entries for each in reports),
+        mismatches=tuple(each for report in reports for each in report.mismatches),
+        unconfirmed=tuple(each for report in reports for each in report.unconfirmed),
+        undecodable=tuple(each for report in reports for each in report.undecodable),
+        counters=tuple(each for report in reports for each in report.counters),
+        skipped=tuple(dict.fromkeys(found)),
+        obstacle=next((each.obstacle for each in reports if each.obstacle), ""),
+        errors=tuple(dict.fromkeys(each for report in reports for each in report.errors)),
+    )
+
+
+class _Judge:
+    """Collects the findings of one table."""
+
+    def __init__(self, sums: Summed) -> None:
+        self._totals, self._read, self._damaged = sums.totals, sums.read, sums.damaged
+        self._entries = 0
+        self._suspects, self._skipped = list[Suspect](), list[Skipped]()
+        self._undecodable = list[DecodeFinding]()
+
+    def verdict(self, table: CheckedTable) -> Verdict:
+        report = self._report(table)
+        return Verdict(table.model.id, table.place(), table.keys, report, tuple(self._suspects))
+
+    def _report(self, table: CheckedTable) -> RowReport:
         rows = [_keys_of((each, ROWS)) for each in table.row_ids]
         if not any(self._read.meets(each) or self._damaged.meets(each) for each in rows):
-            self.skipped.append(Skipped(table.place(), Skip.NOT_COVERED))
-            return
-        self.tables += 1
-        self.counters += self._counters(table)
+            return RowReport(skipped=(Skipped(table.place(), Skip.NOT_COVERED),))
+        if table.model.id in self._totals.errors:
+            return RowReport(skipped=(Skipped(table.place(), Skip.FAILED),))
         for row_id, keys in zip(table.row_ids, rows, strict=True):
             self._note_undecodable(table, row_id, None)
             if not self._read.has(keys):
-                self.skipped.append(Skipped(table.place(row_id), Skip.INCOMPLETE))
+                self._skipped.append(Skipped(table.place(row_id), Skip.INCOMPLETE))
             elif (row_id, ROWS) in self._totals.undecodable and table.indexes:
-                self.skipped.append(Skipped(table.place(row_id), Skip.UNDECODABLE))
+                self._skipped.append(Skipped(table.place(row_id), Skip.UNDECODABLE))
+        indexes = 0
         for checked in table.indexes:
             if checked.index.is_global:
                 judged = [self._index(table, checked, table.model.id, table.row_ids)]
             else:
                 judged = [self._index(table, checked, each, (each,)) for each in table.row_ids]
-            self.indexes += any(judged) and not checked.only_counted
+            indexes += any(judged) and not checked.only_counted
+        return RowReport(
+            1,
+            indexes,
+            sum(self._totals.tallies.get((each, ROWS), Tally()).rows for each in table.row_ids),
+            self._entries,
+            undecodable=tuple(self._undecodable),
+            counters=tuple(self._counters(table)),
+            skipped=tuple(self._skipped),
+        )
 
     def _index(
         self, table: CheckedTable, checked: CheckedIndex, owner: int, row_ids: tuple[int, ...]
@@ -117,26 +148,28 @@ class _Judge:
         """Compare the entries under the ID `owner` with their rows; return whether it could."""
         part, rows = (owner, checked.index.id), [(each, ROWS) for each in row_ids]
         self._note_undecodable(table, owner, checked)
+        tally = self._totals.tallies.get(part, Tally())
+        self._entries += tally.entries
         if any(each in self._totals.undecodable for each in (part, *rows)):
             return False
         if not all(self._read.has(_keys_of(each)) for each in rows):
             return False
         if not self._read.has(_keys_of(part)):
-            self.skipped.append(Skipped(table.place(owner, checked.index), Skip.INCOMPLETE))
+            self._skipped.append(Skipped(table.place(owner, checked.index), Skip.INCOMPLETE))
             return False
-        tally = self._totals.tallies.get(part, Tally())
         if _differs(checked, tally):
             finding = IndexFinding(table.place(owner, checked.index), tally.rows, tally.entries)
             keys = None if checked.only_counted else KeySet.of(map(_keys_of, (part, *rows)))
-            self.suspects.append(Suspect(part, finding, keys))
+            self._suspects.append(Suspect(part, finding, keys))
         return True
 
     def _note_undecodable(
         self, table: CheckedTable, physical_id: int, checked: CheckedIndex | None
     ) -> None:
         index = None if checked is None else checked.index
-        if found := self._totals.undecodable.get((physical_id, index.id if index else ROWS)):
-            self.undecodable.append(DecodeFinding(table.place(physical_id, index), tuple(found)))
+        found = self._totals.undecodable.get((physical_id, index.id if index else ROWS), ())
+        if certain := tuple(e for e in found if (e.row_key or e.entry_key) in self._read):
+            self._undecodable.append(DecodeFinding(table.place(physical_id, index), certain))
 
     def _counters(self, table: CheckedTable) -> Iterator[CounterFinding]:
         for number, counter in enumerate(table.counters):

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
+from bkctl.consistency.compare import Suspect, Verdict, combined
 from bkctl.consistency.messages import MOST_EXAMPLES, Listed, PartId
-from bkctl.consistency.report import Example, Fault, IndexFinding
+from bkctl.consistency.report import Example, Fault, IndexFinding, RowReport
 from bkctl.consistency.scans import Scan, read_keys
 from bkctl.consistency.sketch import Sketch
 from bkctl.errors import BkctlError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
-    from bkctl.consistency.compare import Suspect
     from bkctl.source.scan.planned import PlannedSource
 
 MOST_LOCATED = 50
@@ -30,7 +30,17 @@ class UnreadKeysError(BkctlError):
     """An error raised if keys that the first pass has read cannot be read again."""
 
 
-def locate(source: PlannedSource, suspects: Sequence[Suspect], scan: Scan) -> list[IndexFinding]:
+def located(source: PlannedSource, verdicts: Sequence[Verdict], scan: Scan) -> RowReport:
+    """Return the report for these tables, without examples if the further passes fail."""
+    suspects = [each for verdict in verdicts for each in verdict.suspects]
+    try:
+        found = RowReport(mismatches=tuple(_locate(source, suspects, scan)))
+    except UnreadKeysError as e:
+        found = RowReport(mismatches=tuple(each.finding for each in suspects), errors=(str(e),))
+    return combined([found, *(each.report for each in verdicts)])
+
+
+def _locate(source: PlannedSource, suspects: Sequence[Suspect], scan: Scan) -> list[IndexFinding]:
     """Return the findings, the first ones with counts and examples.
 
     An index that no longer differs is left out: its replica has caught up since the first pass.

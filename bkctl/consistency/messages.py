@@ -31,12 +31,17 @@ class Tally(Struct, array_like=True, gc=False):
 class Totals(Struct, array_like=True):
     """The result of the first pass, for one range or for all.
 
-    `highest` has the greatest allocated value by table ID and number of the counter.
+    - `highest`: the greatest allocated value by table ID and number of the counter.
+    - `errors`: by table ID, why the table could not be checked.
+    - `kvs`, `size`: the number and the bytes of the key-value pairs that were read.
     """
 
     tallies: dict[PartId, Tally] = field(default_factory=dict)
     highest: dict[tuple[int, int], int] = field(default_factory=dict)
     undecodable: dict[PartId, list[Example]] = field(default_factory=dict)
+    errors: dict[int, str] = field(default_factory=dict)
+    kvs: int = 0
+    size: int = 0
 
     def tally(self, part: PartId) -> Tally:
         """Return the tally of the rows or of an index, which starts at zero."""
@@ -48,6 +53,9 @@ class Totals(Struct, array_like=True):
 
     def merge(self, other: Totals) -> None:
         """Add the result of another range."""
+        self.errors |= other.errors
+        self.kvs += other.kvs
+        self.size += other.size
         for part, tally in other.tallies.items():
             self.tally(part).add(tally.rows, tally.entries, tally.total)
         for counter, value in other.highest.items():

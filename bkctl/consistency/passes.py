@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.source.worker.uploader import PendingFile
+    from bkctl.tidb.tablecodec import TablePart
 
 _BATCH_BYTES = 16 << 20
 _MOST_ENTRIES_OF_ROW = 4
@@ -40,28 +41,31 @@ class _Pass(RangeSummary):
 
     room = _BATCH_BYTES
 
-    def __init__(self, tables: CheckedTables) -> None:
-        self._tables = tables
+    def __init__(self, tables: CheckedTables, *, reads_all: bool = False) -> None:
+        self._tables, self._reads_all = tables, reads_all
         self.total_kvs = self.total_bytes = 0
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
         for part, piece in by_part(batch):
-            table = None if part is None else self._tables.of(part.table_id)
-            if part is None or table is None:
-                continue
-            checked = next((each for each in table.indexes if each.index.id == part.index_id), None)
-            if checked is None:
-                is_known = part.index_id is None and part.table_id in table.row_ids
-            else:
-                is_known = part.table_id in (
-                    (table.model.id,) if checked.index.is_global else table.row_ids
-                )
-            for segment in piece.segments if is_known else ():
+            known = None if part is None else self._find(part)
+            for segment in piece.segments if known or self._reads_all else ():
                 for entries, long in long_values.of(segment):
-                    keys, values = decode_raw_keys(entries.keys), merge_values(entries, long)
-                    self.take(table, part.table_id, checked, keys, values)
-                    self.total_kvs += len(keys)
-                    self.total_bytes += int(keys.lengths.sum() + values.lengths.sum())
+                    if known:
+                        self.take(
+                            *known, decode_raw_keys(entries.keys), merge_values(entries, long)
+                        )
+                    self.total_kvs += len(entries)
+                    self.total_bytes += int(entries.plain_sizes().sum() + long.lengths.sum())
+
+    def _find(self, part: TablePart) -> tuple[CheckedTable, int, CheckedIndex | None] | None:
+        if (table := self._tables.of(part.table_id)) is None:
+            return None
+        checked = next((each for each in table.indexes if each.index.id == part.index_id), None)
+        if checked is None and part.index_id is not None:
+            return None
+        is_global = checked is not None and checked.index.is_global
+        owners = (table.model.id,) if is_global else table.row_ids
+        return (table, part.table_id, checked) if part.table_id in owners else None
 
     def take(
         self,
@@ -87,8 +91,8 @@ class _Pass(RangeSummary):
 class Summing(_Pass):
     """Returns `Totals`. After a few keys of a table or index that do not decode, it skips it."""
 
-    def __init__(self, tables: CheckedTables) -> None:
-        super().__init__(tables)
+    def __init__(self, tables: CheckedTables, *, reads_all: bool) -> None:
+        super().__init__(tables, reads_all=reads_all)
         self._totals = Totals()
 
     def take(
@@ -115,6 +119,10 @@ class Summing(_Pass):
                 undecodable.setdefault(part, []).append(example)
                 others = np.arange(len(keys)) != e.row
                 keys, values = keys.take(others), values.take(others)
+            except Exception as e:  # noqa: BLE001
+                # The doctor would take a failed range for one that a backup cannot read.
+                self._totals.errors[table.model.id] = f"cannot check table {table.model.id}: {e!r}"
+                return
             else:
                 return
 
@@ -134,6 +142,7 @@ class Summing(_Pass):
         self._totals.tally(part).add(0, len(fingerprints), -_sum(fingerprints))
 
     def summary(self) -> bytes:
+        self._totals.kvs, self._totals.size = self.total_kvs, self.total_bytes
         return msgspec.msgpack.encode(self._totals) if self.total_kvs else b""
 
 

@@ -34,6 +34,7 @@ class Skip(str, Enum):
     VIRTUAL_COLUMN = "virtual_column"
     UNKNOWN_DEFAULT = "unknown_default"
     SORT_KEY = "sort_key"
+    FAILED = "failed"
 
 
 class Place(Struct, frozen=True, gc=False):
@@ -100,8 +101,11 @@ class Skipped(Struct, frozen=True, gc=False):
 class RowReport(Struct, frozen=True):
     """The findings, and how much was checked.
 
+    - `unconfirmed`: indexes that differ on replicas that may only lag. They are not findings.
+    - `stale_counters`: counters that are behind in the backup metadata. They are not findings,
+      because br can record another counter than the one that the cluster uses.
     - `obstacle`: why nothing was checked, or "".
-    - `errors`: why some key ranges could not be read.
+    - `errors`: why some key ranges could not be read or checked.
     """
 
     tables: int = 0
@@ -111,6 +115,8 @@ class RowReport(Struct, frozen=True):
     mismatches: tuple[IndexFinding, ...] = ()
     undecodable: tuple[DecodeFinding, ...] = ()
     counters: tuple[CounterFinding, ...] = ()
+    unconfirmed: tuple[IndexFinding, ...] = ()
+    stale_counters: tuple[CounterFinding, ...] = ()
     skipped: tuple[Skipped, ...] = ()
     obstacle: str = ""
     errors: tuple[str, ...] = ()

@@ -30,6 +30,31 @@ Scan = Callable[..., "RunResult"]
 """Scans a `KeySet`; keyword arguments are fields of `RowCheckTask`."""
 
 
+Specify = Callable[["BackupTask"], "BackupTask"]
+
+
+@contextlib.contextmanager
+def sharing(
+    tables: CheckedTables, context: RunContext, work_dir: Path | None
+) -> Iterator[Callable[..., Specify]]:
+    """Make the tables available to the workers.
+
+    Yield a function that takes fields of `RowCheckTask`, and returns the `Output.specify` for them.
+    """
+    with PrivateFolder("bkctl-rows-", work_dir) as folder:
+        path = folder / "tables"
+        with temp_file_errors(folder):
+            path.write_bytes(tables.encode())
+        context.executor.share_file(path)
+
+        def specifier(**fields: Any) -> Specify:
+            return lambda task: RowCheckTask(
+                **asdict(replace(task, writes_checkpoints=False)), tables=path, **fields
+            )
+
+        yield specifier
+
+
 @contextlib.contextmanager
 def scanning(
     source: PlannedSource, tables: CheckedTables, context: RunContext, work_dir: Path | None
@@ -38,19 +63,11 @@ def scanning(
 
     The function raises CancelledError, and the error of a host that made a range fail.
     """
-    with PrivateFolder("bkctl-rows-", work_dir) as folder, open_storage(_NOWHERE) as storage:
-        path = folder / "tables"
-        with temp_file_errors(folder):
-            path.write_bytes(tables.encode())
-        context.executor.share_file(path)
+    with sharing(tables, context, work_dir) as specifier, open_storage(_NOWHERE) as storage:
 
         def scan(keys: KeySet, **fields: Any) -> RunResult:
-            def specify(task: BackupTask) -> BackupTask:
-                settings = asdict(replace(task, writes_checkpoints=False))
-                return RowCheckTask(**settings, tables=path, **fields)
-
             others = [keys_span(each, is_raw=False) for each in (ALL_KEYS - keys).ranges]
-            output = Output(storage, _NOWHERE, "rows", specify=specify)
+            output = Output(storage, _NOWHERE, "rows", specify=specifier(**fields))
             result = source.scan(output, others, context)
             if result.cancelled:
                 raise CancelledError(0)

@@ -6,7 +6,7 @@ removed yet, of indexes that are being added or dropped, and of their temporary 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
 
@@ -19,9 +19,11 @@ from bkctl.consistency.counters import Counter, counters_of
 from bkctl.consistency.report import Place, Skip, Skipped
 from bkctl.consistency.value_hashes import has_sort_key
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.schema.counters import has_separate_counters
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, Column, Index, Table
+from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 
@@ -46,6 +48,12 @@ class CheckedTable(Struct, frozen=True):
     row_ids: tuple[int, ...]
     indexes: tuple[CheckedIndex, ...]
     counters: tuple[Counter, ...]
+
+    @property
+    def keys(self) -> KeySet:
+        """The keys of the rows and of all indexes."""
+        ids = {*self.row_ids, *(self.model.id for each in self.indexes if each.index.is_global)}
+        return KeySet.of(KeyRange(table_prefix(each), table_prefix(each + 1)) for each in ids)
 
     def owner(self, index: Index, row_id: int) -> int:
         """Return the ID under which an index has the entries of the rows under `row_id`."""
@@ -109,9 +117,11 @@ def select_tables(
     return tables, skipped
 
 
-def tables_in_meta_keys(schemas: SchemaReader) -> tuple[CheckedTables, list[Skipped]]:
-    """Do as `select_tables` does, for all tables in TiDB's meta keys."""
-    infos = list(schemas.all_tables(keep_unreadable=True))
+def tables_in_meta_keys(
+    schemas: SchemaReader, ids: Collection[int] = ()
+) -> tuple[CheckedTables, list[Skipped]]:
+    """Do as `select_tables` does, for the tables in TiDB's meta keys: all, or those with `ids`."""
+    infos = [e for e in schemas.all_tables(keep_unreadable=True) if not ids or e.id in ids]
     schemas.read_counters(infos)
     return select_tables(infos, schemas.table_info_with_counters)
 

@@ -17,11 +17,13 @@ if TYPE_CHECKING:
 class RowCheckTask(SummaryTask, frozen=True):
     """Sums up all tables in the file `tables`, or examines some indexes.
 
+    - `reads_all`: whether the keys of no table are read and counted too, as a backup does.
     - `sketched`: the indexes to return sketches of.
     - `listed`: the indexes whose rows and entries to list, each with their shortened targets.
     """
 
     tables: Path = Path()
+    reads_all: bool = False
     sketched: tuple[PartId, ...] = ()
     listed: tuple[tuple[PartId, tuple[int, ...]], ...] = ()
 
@@ -32,4 +34,6 @@ class RowCheckTask(SummaryTask, frozen=True):
         tables = load_tables(self.tables)
         if self.listed:
             return Listing(tables, dict(self.listed))
-        return Sketching(tables, self.sketched) if self.sketched else Summing(tables)
+        if self.sketched:
+            return Sketching(tables, self.sketched)
+        return Summing(tables, reads_all=self.reads_all)

@@ -135,6 +135,8 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
     notes += () if trial.outcome is None else trial.outcome.notes
     if trial.comparison_error:
         notes += (f"the replicas could not be compared: {trial.comparison_error}",)
+    if trial.rows is not None and trial.rows.errors:
+        notes += (f"not all rows could be checked: {trial.rows.errors[0]}",)
     rescue = replace(
         rescue,
         stores=_with_differences(rescue.stores, trial),

@@ -1,13 +1,20 @@
-"""Read stores as a backup does, but store nothing, to learn exactly what the backup would do."""
+"""Read stores as a backup does, but store nothing, to learn exactly what the backup would do.
+
+The scan of a TiDB cluster's stores is also the first pass of the check of rows against indexes.
+"""
 
 from __future__ import annotations
 
+import contextlib
 from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.cluster.stores import Stores
+from bkctl.consistency.report import RowReport
+from bkctl.consistency.scans import Specify
+from bkctl.consistency.stores import FirstPass
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -61,6 +68,7 @@ class Trial(Struct):
     - `newest_ts`: the newest commit timestamp in the stores, or 0 if unknown.
     - `replicas`: the result of comparing the replicas, or None if they were not compared.
     - `comparison_error`: why that comparison failed, or "".
+    - `rows`: the check of rows against indexes, or None if it does not apply.
     """
 
     outcome: Outcome | None = None
@@ -74,6 +82,7 @@ class Trial(Struct):
     newest_ts: int = 0
     replicas: ReplicaCheck | None = None
     comparison_error: str = ""
+    rows: RowReport | None = None
 
     @property
     def lost(self) -> tuple[UncoveredKeys, ...]:
@@ -94,6 +103,17 @@ class Trial(Struct):
     def replicas_differ(self) -> bool:
         """Whether the comparison of the replicas has found a difference."""
         return self.replicas is not None and bool(self.replicas.differences)
+
+    @property
+    def row_findings(self) -> int:
+        """The number of findings in rows, indexes and ID counters. They are no store's damage."""
+        return 0 if self.rows is None else self.rows.findings
+
+    @property
+    def check_errors(self) -> tuple[str, ...]:
+        """Why the replicas or the rows could not be checked completely."""
+        rows = () if self.rows is None else self.rows.errors
+        return (self.comparison_error, *rows) if self.comparison_error else rows
 
     @property
     def total_kvs(self) -> int:
@@ -138,7 +158,7 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     try:
         with (
             holding_gc(request),
-            opened_stores(request, context, partial(_read, trial, scans=scans)) as outcome,
+            opened_stores(request, context, partial(_read, trial, scans=scans)) as (outcome, rows),
         ):
             trial.outcome = outcome
     except _NOT_FINDINGS:
@@ -149,6 +169,8 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     trial.minority = tuple(sorted({*trial.minority, *outcome.minority}))
     if outcome.errors:
         trial.error = outcome.errors[0].message
+    if rows is not None and (not trial.error or trial.is_only_locked):
+        trial.rows = rows.finish(request, context)
     return trial
 
 
@@ -162,7 +184,7 @@ def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
         trial.comparison_error = str(e)
 
 
-def _read(trial: Trial, source: StoreSource, *, scans: bool) -> Outcome:
+def _read(trial: Trial, source: StoreSource, *, scans: bool) -> tuple[Outcome, FirstPass | None]:
     """Plan and scan the stores, and note their Regions and table names in `trial`."""
     _note_regions(trial, source.stores)
     trial.names = _table_names(source.stores) if scans else None
@@ -172,23 +194,30 @@ def _read(trial: Trial, source: StoreSource, *, scans: bool) -> Outcome:
     job = replace(source.reading(scope), request=gc.request, knows_gc=gc.is_known)
     read = source.plan(job, found)
     if is_refused(job, read):
-        return refusal_outcome(job, read)
+        return refusal_outcome(job, read), None
     if not scans:
-        return outcome_of(job, read, RunResult(failures=list(read.refused)))
+        return outcome_of(job, read, RunResult(failures=list(read.refused))), None
+    has_tables = trial.names is not None and not scope.is_raw
+    rows = FirstPass(source, found, job, read) if has_tables else None
     if read.is_damaged:
         job = allow_omission(job)
-    result = _scan(job, read, source.context)
-    if has_unreadable_keys(job, result):
-        job = allow_omission(job)
-        result = _scan(job, read, source.context)
+    with contextlib.nullcontext() if rows is None else rows.summing(source.context) as specify:
+        result = _scan(job, read, source.context, specify)
+        if has_unreadable_keys(job, result):
+            job = allow_omission(job)
+            result = _scan(job, read, source.context, specify)
     trial.newest_ts = 0 if result.newest_ts == MAX_TS else result.newest_ts
-    return outcome_of(job, read, result)
+    outcome = outcome_of(job, read, result)
+    if rows is not None and (totals := rows.take(result, trial.newest_ts)):
+        outcome = replace(outcome, total_kvs=totals[0], total_bytes=totals[1])
+    return outcome, rows
 
 
-def _scan(job: Reading, read: ReadPlan, context: RunContext) -> RunResult:
-    """Scan the plan into files that are discarded; raise an error if a host made that fail."""
+def _scan(job: Reading, read: ReadPlan, context: RunContext, specify: Specify | None) -> RunResult:
+    """Scan the plan, and discard any files; raise an error if a host made that fail."""
     with open_storage(_NOWHERE) as storage:
         output = Output(storage, _NOWHERE, "trial", compression=Compression("lz4"))
+        output = output if specify is None else replace(output, specify=specify)
         result = scan_plan(job, read, output, (), context)
     if result.cancelled:
         raise CancelledError(0)

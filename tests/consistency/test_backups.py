@@ -33,13 +33,16 @@ def intact(chance):
     return values, rows, {entry_key(v, h): b"0" for h, v in values.items()}
 
 
-def verify(folder, rows, entries, *options, next_id=ROWS + 1):
-    entry = schema("shop", "orders", TABLE)
+def definition():
     index = {"id": 1, "idx_name": made.name_of("by_a"), "state": made.PUBLIC}
     index["idx_cols"] = [{"name": made.name_of("a"), "offset": 0, "length": -1}]
-    table = {"id": TABLE, "name": made.name_of("orders"), "auto_inc_id": next_id}
-    table |= {"cols": [made.column(1, "a", kind=8)], "index_info": [index]}
-    entry.table = json.dumps(table).encode()
+    table = {"id": TABLE, "name": made.name_of("orders"), "state": made.PUBLIC}
+    return table | {"cols": [made.column(1, "a", kind=8)], "index_info": [index]}
+
+
+def verify(folder, rows, entries, *options, next_id=ROWS + 1):
+    entry = schema("shop", "orders", TABLE)
+    entry.table = json.dumps(definition() | {"auto_inc_id": next_id}).encode()
     archive = BrArchive(folder / "b", start_version=0, end_version=100)
     archive.meta.schemas.append(entry)
     for part, pairs in ((TablePart(TABLE, 1), entries), (TablePart(TABLE), rows)):
@@ -83,7 +86,10 @@ def test_many_faults_and_a_counter_end_with_remedies(tmp_path):
     assert done.code == 5
     assert done.stdout.count("has no entry") == 5
     assert "ADMIN RECOVER INDEX `shop`.`orders` `by_a`;" in done.stdout
-    assert f"ALTER TABLE `shop`.`orders` AUTO_INCREMENT = {ROWS + 1};" in done.stdout
+    assert (
+        f"after a restore, run: ALTER TABLE `shop`.`orders` AUTO_INCREMENT = {ROWS + 1};"
+        in done.stdout
+    )
 
 
 def test_an_undecodable_row_is_reported_without_names_if_redacted(tmp_path):

@@ -54,7 +54,8 @@ Run this first if a store or the cluster does not start, with all stores that yo
 nothing. For each store, it reports the identity, the last write, whether TiKV is running, and the
 corrupt or missing files. For the stores together, it reports the Regions with and without a Raft
 quorum, the lost and uncertain key ranges, and the affected TiDB tables. It also compares the
-replicas of every Region, which is safe on a running cluster. See docs/check.md.
+replicas of every Region, and TiDB's rows with their indexes, which is safe on a running cluster.
+See docs/check.md.
 
 It says if removing one damaged store is enough, and prints the pd-recover command for a cluster
 whose PD has lost its data.
@@ -72,8 +73,8 @@ Example:
 \b
 Exit codes: 0 no damage was found; 1 failure, such as too little memory or
 temporary space; 2 invalid option, or no permission to read a store; 5 a store is
-damaged or cannot be opened, replicas differ, or the stores lack data or a
-Raft quorum; 129/130/143 interrupted.
+damaged or cannot be opened, replicas differ, rows and indexes disagree, or the
+stores lack data or a Raft quorum; 129/130/143 interrupted.
 """
 _FOUND_DAMAGE = 5
 
@@ -156,9 +157,9 @@ def doctor(
         print_diagnosis(Page.of_stdout(), diagnosis, commands, restart)
     if diagnosis.is_only_denied:
         raise typer.Exit(AccessError.exit_code)
-    if not diagnosis.is_well:
+    if not diagnosis.is_well or diagnosis.trial.row_findings:
         raise typer.Exit(_FOUND_DAMAGE)
-    if diagnosis.trial.comparison_error:
+    if diagnosis.trial.check_errors:
         raise typer.Exit(BkctlError.exit_code)
 
 

@@ -90,7 +90,7 @@ class DaskExecutor:
         # The stores that exist but could not be opened. Salvage mode tries them again.
         self._unopened: dict[int, StoreFailedError] = {}
         self._added_files: dict[Path, bytes] = {}
-        self._shared_files: list[Path] = []
+        self._shared_files: dict[Path, bytes] = {}
         # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
         self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
         self._topic = scheduler.subscribe(self._inbox.put)
@@ -116,8 +116,8 @@ class DaskExecutor:
 
     def share_file(self, path: Path) -> None:
         """Send a copy of the file to the stores' machines, in place of any earlier shared file."""
-        self._shared_files = [path]
-        self._send_to_all(path, path.read_bytes())
+        self._shared_files = {path: path.read_bytes()}
+        self._send_to_all(path, self._shared_files[path])
 
     def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
         """Send the content to the stores' machines; the path only identifies it."""
@@ -490,9 +490,7 @@ class DaskExecutor:
             pass
         self._writers.add(number)
         agent.writer = number
-        for path in self._shared_files:
-            self._send_file(agent, path, path.read_bytes())
-        for path, content in self._added_files.items():
+        for path, content in (self._shared_files | self._added_files).items():
             self._send_file(agent, path, content)
 
 

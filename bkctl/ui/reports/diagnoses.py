@@ -15,6 +15,7 @@ from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.restarts import print_restart, restart_document
+from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_failures
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
 from bkctl.ui.terminal.keys import describe_ends
@@ -63,6 +64,8 @@ def diagnosis_document(
     """Return the JSON document that `bkctl doctor --json` prints."""
     trial, backup, export = diagnosis.trial, commands.backup, commands.export
     status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
+    if status == "ok" and trial.row_findings:
+        status = "inconsistent"
     if diagnosis.is_only_denied or diagnosis.awaits_access:
         status = "denied" if diagnosis.is_only_denied else "damaged"
     affected = {kind: find_affected(each, diagnosis) for kind, each in _ranges(trial).items()}
@@ -78,6 +81,7 @@ def diagnosis_document(
         "stores": [_store_document(store, diagnosis) for store in diagnosis.stores],
         "regions": regions,
         "replicas": trial.replicas and replicas_document(trial.replicas),
+        "row_check": trial.rows and row_check_document(trial.rows),
         **{kind: range_documents(ranges) for kind, ranges in _ranges(trial).items()},
         "affected": {
             kind: {"tables": each.tables, "schemas": each.schemas}
@@ -106,8 +110,9 @@ def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
             yield Failure("corruption", f"{store.options.path}: {message}")
     if trial.replicas is not None:
         yield from replica_failures(trial.replicas)
-    if trial.comparison_error:
-        yield Failure("other", trial.comparison_error)
+    if trial.rows is not None:
+        yield from row_failures(trial.rows)
+    yield from (Failure("other", each) for each in trial.check_errors)
 
 
 def _store_document(store: StoreCheck, diagnosis: Diagnosis) -> dict[str, object]:
@@ -146,6 +151,8 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
         page.line(f"{line} ({ids})" if trial.without_quorum else line)
     for line in () if trial.replicas is None else replica_lines(trial.replicas):
         page.line(line)
+    for number, line in enumerate(() if trial.rows is None else row_check_lines(trial.rows)):
+        page.line(f"  {line}" if number else f"Tables: {line}")
     for kind, ranges in _ranges(trial).items():
         if ranges:
             _print_ranges(page, kind, ranges, diagnosis)
@@ -157,12 +164,8 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     if commands.backup is None:
         page.line(f"Nothing can be saved with these stores and options: {diagnosis.reason}")
         return
-    if diagnosis.is_well and trial.comparison_error:
-        page.line("The check is incomplete. It has found no damage so far.")
-    elif diagnosis.is_well:
-        page.line("No damage was found.")
-    elif trial.is_complete:
-        page.line("No data is lost.")
+    if verdict := _verdict(diagnosis):
+        page.line(verdict)
     print_restart(page, restart)
     if commands.export is not None:
         page.line("")
@@ -181,6 +184,17 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
         f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."
     )
     page.line(f"  {page.bold(shell_command(commands.backup))}")
+
+
+def _verdict(diagnosis: Diagnosis) -> str:
+    trial = diagnosis.trial
+    if not diagnosis.is_well:
+        return "No data is lost." if trial.is_complete and not trial.row_findings else ""
+    if trial.row_findings:
+        return "No store is damaged, but some tables are inconsistent. See what to do above."
+    if trial.check_errors:
+        return "The check is incomplete. It has found no damage so far."
+    return "No damage was found."
 
 
 def _print_store(page: Page, store: StoreCheck) -> None:

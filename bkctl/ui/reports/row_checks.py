@@ -15,6 +15,7 @@ from bkctl.consistency.report import (
     Skip,
 )
 from bkctl.tidb.schema.identifiers import quoted
+from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
@@ -39,7 +40,12 @@ _SKIPS = {
     Skip.VIRTUAL_COLUMN: "compared without the values of expressions and virtual columns",
     Skip.UNKNOWN_DEFAULT: "compared without columns whose value in older rows is unknown",
     Skip.SORT_KEY: "compared by their stored strings, without the collation's sort keys",
+    Skip.FAILED: "not checked, because of an error",
 }
+_UNCONFIRMED = (
+    "either keys are lost, or the replicas that were read are behind. To find out, run bkctl "
+    "doctor with all stores, or ADMIN CHECK TABLE"
+)
 
 
 def row_check_document(report: RowReport) -> dict[str, object]:
@@ -50,34 +56,25 @@ def row_check_document(report: RowReport) -> dict[str, object]:
         "rows": report.rows,
         "entries": report.entries,
         "not_checked": report.obstacle or None,
-        "mismatches": [
-            _names(each.place)
-            | {
-                "rows": each.rows,
-                "entries": each.entries,
-                "unmatched_rows": each.unmatched_rows,
-                "unmatched_entries": each.unmatched_entries,
-                "exact": each.is_exact,
-                "examples": list(map(_example_document, each.examples)),
-            }
-            for each in report.mismatches
-        ],
+        "mismatches": list(map(_index_document, report.mismatches)),
+        "unconfirmed": list(map(_index_document, report.unconfirmed)),
         "undecodable": [
             _names(each.place) | {"examples": list(map(_example_document, each.examples))}
             for each in report.undecodable
         ],
-        "counters": [
-            _names(each.place)
-            | {"counter": each.counter, "next_value": _id(each.next_value)}
-            | {"highest": _id(each.highest)}
-            for each in report.counters
-        ],
+        "counters": list(map(_counter_document, report.counters)),
+        "stale_counters": list(map(_counter_document, report.stale_counters)),
         "skipped": [
             _names(each.place)
             | {"reason": each.reason.value, "columns": list(redaction.names(each.columns))}
             for each in report.skipped
         ],
     }
+
+
+def row_failures(report: RowReport) -> Iterator[Failure]:
+    """Yield each finding, for hooks and metrics."""
+    return (Failure("other", lines[0]) for lines, _ in _findings(report))
 
 
 def row_check_lines(report: RowReport) -> Iterator[str]:
@@ -96,6 +93,7 @@ def row_check_lines(report: RowReport) -> Iterator[str]:
         more = len(places) - _MAX_NAMED
         rest = f" and {more:,} more (see --json)" if more > 0 else ""
         yield f"{_SKIPS[reason]}: {', '.join(map(_label, places[:_MAX_NAMED]))}{rest}"
+    yield from _notices(report)
     findings = list(_findings(report))
     for lines, _ in findings[:_MAX_SHOWN]:
         yield from lines
@@ -110,12 +108,7 @@ def row_check_lines(report: RowReport) -> Iterator[str]:
 def _findings(report: RowReport) -> Iterator[tuple[list[str], str]]:
     """Yield the lines and the remedy of each finding."""
     for each in report.mismatches:
-        head = f"{_label(each.place)} differs: rows {each.rows:,}, entries {each.entries:,}"
-        if each.unmatched_rows is not None:
-            about = "" if each.is_exact else "about "
-            head += f"; unmatched rows {about}{each.unmatched_rows:,}"
-            head += f", unmatched entries {about}{each.unmatched_entries:,}"
-        yield [head, *map(_example_line, each.examples)], _index_remedy(each)
+        yield _index_lines(each), _index_remedy(each)
     for broken in report.undecodable:
         label = _label(broken.place)
         remedy = f"drop {label} and add it again"
@@ -126,11 +119,37 @@ def _findings(report: RowReport) -> Iterator[tuple[list[str], str]]:
             remedy,
         )
     for counter in report.counters:
-        head = (
-            f"{_label(counter.place)}: the next {counter.counter} value is "
-            f"{_id(counter.next_value)}, but the rows reach {_id(counter.highest)}"
-        )
-        yield [head], _counter_remedy(counter)
+        yield [_counter_line(counter)], _counter_remedy(counter)
+
+
+def _notices(report: RowReport) -> Iterator[str]:
+    for each in report.unconfirmed[:_MAX_SHOWN]:
+        head, *examples = _index_lines(each)
+        yield from (f"unconfirmed: {head}", *examples)
+    if report.unconfirmed:
+        yield _UNCONFIRMED
+    for counter in report.stale_counters[:_MAX_SHOWN]:
+        yield f"notice: in the backup metadata of {_counter_line(counter)}"
+        yield f"  the rows are not affected; after a restore, run: {_counter_remedy(counter)}"
+    for hidden in (report.unconfirmed[_MAX_SHOWN:], report.stale_counters[_MAX_SHOWN:]):
+        if hidden:
+            yield f"and {len(hidden):,} more (see --json)"
+
+
+def _index_lines(finding: IndexFinding) -> list[str]:
+    head = f"{_label(finding.place)} differs: rows {finding.rows:,}, entries {finding.entries:,}"
+    if finding.unmatched_rows is not None:
+        about = "" if finding.is_exact else "about "
+        head += f"; unmatched rows {about}{finding.unmatched_rows:,}"
+        head += f", unmatched entries {about}{finding.unmatched_entries:,}"
+    return [head, *map(_example_line, finding.examples)]
+
+
+def _counter_line(finding: CounterFinding) -> str:
+    return (
+        f"{_label(finding.place)}: the next {finding.counter} value is "
+        f"{_id(finding.next_value)}, but the rows reach {_id(finding.highest)}"
+    )
 
 
 def _index_remedy(finding: IndexFinding) -> str:
@@ -155,6 +174,22 @@ def _counter_remedy(finding: CounterFinding) -> str:
 def _example_line(example: Example) -> str:
     row, entry = describe_key(example.row_key), describe_key(example.entry_key)
     return "  " + _FAULTS[example.fault].format(row=row, entry=entry, reason=example.reason)
+
+
+def _index_document(finding: IndexFinding) -> dict[str, object]:
+    return _names(finding.place) | {
+        "rows": finding.rows,
+        "entries": finding.entries,
+        "unmatched_rows": finding.unmatched_rows,
+        "unmatched_entries": finding.unmatched_entries,
+        "exact": finding.is_exact,
+        "examples": list(map(_example_document, finding.examples)),
+    }
+
+
+def _counter_document(finding: CounterFinding) -> dict[str, object]:
+    values = {"next_value": _id(finding.next_value), "highest": _id(finding.highest)}
+    return _names(finding.place) | {"counter": finding.counter} | values
 
 
 def _example_document(example: Example) -> dict[str, object]:

@@ -1,0 +1,79 @@
+"""`verify --level rows` agrees with `ADMIN CHECK TABLE` after a restore of the same backup."""
+
+import json
+import random
+
+import pymysql
+import pytest
+
+from tests.integration.cluster import Cluster, Settings
+from tests.integration.tools import bkctl, br, run_bkctl
+from tests.support.oracles import require_shared
+from tests.support.row_faults import FAULTS, KINDS, inject, real_tables, write_archive
+
+pytestmark = pytest.mark.cluster
+
+# TiDB's errors for wrong counts, a missing or differing row, and a differing value.
+INCONSISTENT = {8003, 8223, 8134, 8133}
+DUPLICATE_ENTRY = 1062
+
+
+@pytest.fixture(scope="module")
+def cluster(release, tmp_path_factory):
+    require_shared()
+    with Cluster(tmp_path_factory.mktemp("cluster"), release, Settings()) as started:
+        started.start()
+        yield started
+
+
+@pytest.fixture(scope="module")
+def tables(tmp_path_factory):
+    found = real_tables(tmp_path_factory.mktemp("real"))
+    return [each for each in found if each.database["db_name"]["L"] != "mysql"]
+
+
+def restore(cluster, storage, *options):
+    bkctl("restore", "--storage", storage, "--pd", cluster.pd, "--tidb", cluster.tidb, *options)
+
+
+def error_of(cluster, statement):
+    with cluster.sql() as sql:
+        try:
+            sql.run(statement)
+        except pymysql.MySQLError as e:
+            return e.args[0]
+    return None
+
+
+@pytest.mark.parametrize("tool", ["bkctl", "br"])
+def test_the_statement_for_a_stale_counter_lets_inserts_continue(cluster, tool):
+    storage = require_shared() / "br85" / "full"
+    if tool == "bkctl":
+        restore(cluster, storage, "--filter", "shop.moved_one")
+    else:
+        table = ("--db", "shop", "--table", "moved_one", "--check-requirements=false")
+        br(cluster, "restore", "table", *table, "-s", storage)
+        assert error_of(cluster, "INSERT INTO shop.moved_one (v) VALUES (0)") == DUPLICATE_ENTRY
+        said = run_bkctl("verify", "--storage", storage, "--level", "rows").stdout
+        assert error_of(cluster, said.partition("after a restore, run: ")[2].split(";")[0]) is None
+    with cluster.sql() as sql:
+        highest = sql.number("SELECT MAX(id) FROM shop.moved_one")
+        sql.run("INSERT INTO shop.moved_one (v) VALUES (0)")
+        assert sql.number("SELECT LAST_INSERT_ID()") > highest
+        sql.run("DROP DATABASE shop")
+
+
+@pytest.mark.parametrize("seed", range(len(KINDS) + 3))
+def test_the_verdict_is_that_of_admin_check_table(cluster, tables, tmp_path, seed):
+    is_faulty, chance = seed < len(KINDS), random.Random(seed)
+    kind = KINDS[seed if is_faulty else seed * 3 % len(KINDS)]
+    made = inject(tables, kind, FAULTS[seed % len(FAULTS)], chance)
+    made = made or inject(tables, kind, "drop", chance)
+    table = made.table
+    print(made.fault if is_faulty else "no fault", kind, table.name, made.index)
+    storage = write_archive(tmp_path / "b", table, made.pairs if is_faulty else table.pairs)
+    done = run_bkctl("verify", "--storage", storage, "--level", "rows", "--json", exit_code=None)
+    restore(cluster, storage, "--rename", f"{table.database['db_name']['O']}=sample{seed}")
+    error = error_of(cluster, f"ADMIN CHECK TABLE sample{seed}.`{table.name}`")
+    assert error in (INCONSISTENT if is_faulty else {None})
+    assert json.loads(done.stdout)["status"] == ("inconsistent" if is_faulty else "ok")
