@@ -97,6 +97,7 @@ def test_the_check_leaves_the_prediction_of_the_backup_exact(tmp_path):
     done = doctor(store, options=())
     saved = bkctl("backup", "--db", store, "--storage", "noop://", "--jobs", 1, "--json").document
     assert done.code == 0, done.stdout + done.stderr
+    assert f"ranges, {saved['total_kvs']} keys" in done.stderr
     assert "Tables: checked 5 rows of 1 table; indexes compared: 1" in done.stdout
     assert f"saves {saved['total_kvs']} keys ({saved['total_bytes'] / 1024:.1f} KiB)" in done.stdout
 

@@ -7,7 +7,7 @@ import pymysql
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.tools import bkctl, br, run_bkctl
+from tests.integration.tools import br, run_bkctl
 from tests.support.oracles import require_shared
 from tests.support.row_faults import FAULTS, KINDS, inject, real_tables, write_archive
 
@@ -33,7 +33,8 @@ def tables(tmp_path_factory):
 
 
 def restore(cluster, storage, *options):
-    bkctl("restore", "--storage", storage, "--pd", cluster.pd, "--tidb", cluster.tidb, *options)
+    target = ("--pd", cluster.pd, "--tidb", cluster.tidb)
+    return run_bkctl("restore", "--storage", storage, *target, *options, exit_code=None).returncode
 
 
 def error_of(cluster, statement):
@@ -49,7 +50,7 @@ def error_of(cluster, statement):
 def test_the_statement_for_a_stale_counter_lets_inserts_continue(cluster, tool):
     storage = require_shared() / "br85" / "full"
     if tool == "bkctl":
-        restore(cluster, storage, "--filter", "shop.moved_one")
+        assert restore(cluster, storage, "--filter", "shop.moved_one") == 0
     else:
         table = ("--db", "shop", "--table", "moved_one", "--check-requirements=false")
         br(cluster, "restore", "table", *table, "-s", storage)
@@ -73,7 +74,11 @@ def test_the_verdict_is_that_of_admin_check_table(cluster, tables, tmp_path, see
     print(made.fault if is_faulty else "no fault", kind, table.name, made.index)
     storage = write_archive(tmp_path / "b", table, made.pairs if is_faulty else table.pairs)
     done = run_bkctl("verify", "--storage", storage, "--level", "rows", "--json", exit_code=None)
-    restore(cluster, storage, "--rename", f"{table.database['db_name']['O']}=sample{seed}")
-    error = error_of(cluster, f"ADMIN CHECK TABLE sample{seed}.`{table.name}`")
+    code = restore(cluster, storage, "--rename", f"{table.database['db_name']['O']}=sample{seed}")
+    with cluster.sql() as sql:
+        # A table that fails the restore's own check keeps its temporary name.
+        (name,) = sql.table_names(f"sample{seed}")
+    error = error_of(cluster, f"ADMIN CHECK TABLE sample{seed}.`{name}`")
+    assert bool(code) == is_faulty
     assert error in (INCONSISTENT if is_faulty else {None})
     assert json.loads(done.stdout)["status"] == ("inconsistent" if is_faulty else "ok")

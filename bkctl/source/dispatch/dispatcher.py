@@ -283,10 +283,11 @@ class BackupRun:
         self._result.decided_locks += range_event.decided_locks
         if range_event.omitted is not None:
             self._note_omitted(range_event.omitted, backup_range)
+        kvs, plain_bytes = range_event.summarized
         done = DoneRange(
             backup_range,
-            sum(file.total_kvs for file in range_event.files),
-            sum(file.total_bytes for file in range_event.files),
+            kvs + sum(file.total_kvs for file in range_event.files),
+            plain_bytes + sum(file.total_bytes for file in range_event.files),
             sum(file.size for file in range_event.files),
             range_event.files,
             range_event.seconds,

@@ -168,6 +168,7 @@ class _Scanned(Struct, frozen=True):
     scan_seconds: float
     is_unchanged: bool = False
     content: bytes = b""
+    summarized: tuple[int, int] = (0, 0)
     omitted: Omitted | None = None
     newest_ts: int = 0
 
@@ -333,6 +334,7 @@ class JobRun:
                     *seconds,
                     is_unchanged=is_unchanged,
                     content=self._ranges.content,
+                    summarized=self._ranges.summarized,
                     omitted=self._ranges.omitted,
                     newest_ts=self._ranges.newest_ts,
                 )
@@ -414,6 +416,7 @@ def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFai
         is_unchanged=one.is_unchanged,
         content=one.content,
         omitted=one.omitted,
+        summarized=one.summarized,
     )
 
 

@@ -277,7 +277,7 @@ class RangeDone(Struct, frozen=True):
 
     `files` is empty if the range has no visible data, or if it is unchanged since the base backup.
     `content` describes the range for the next backup (`bkctl.mvcc.scan.changed_segments`), or is
-    empty.
+    empty. `summarized` are the records and bytes that were read for a summary instead of files.
     """
 
     number: int
@@ -287,6 +287,7 @@ class RangeDone(Struct, frozen=True):
     is_unchanged: bool = False
     content: bytes = b""
     omitted: Omitted | None = None
+    summarized: tuple[int, int] = (0, 0)
 
 
 class RangeFailed(Struct, frozen=True):

@@ -113,6 +113,8 @@ class Ranges:
         """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
         """The last range's encoded segments or its summary, or empty if it has neither."""
+        self.summarized = 0, 0
+        """The records and uncompressed bytes that the last range's `RangeSummary` has read."""
         self.omitted: Omitted | None = None
         """The keys of the last range whose values cannot be read, if the task omits such keys."""
 
@@ -244,6 +246,7 @@ class Ranges:
             pending = files.finish()
             if isinstance(files, RangeSummary):
                 self.content = files.summary()
+                self.summarized = files.total_kvs, files.total_bytes
             return pending
         except BaseException as e:
             files.abandon()
