@@ -12,14 +12,18 @@ from pathlib import Path
 import pytest
 import zstandard
 
+from bkctl.codec.tso import compose
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import part_of
 from tests.support.br import log_faults
+from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.oracles import require_shared
 from tests.support.soak import IS_SOAK, rounds
+from tests.support.ssh_hosts import SshHosts
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
@@ -110,6 +114,44 @@ def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path)
     code, (found,) = compare(repo, log)
     assert code == 5
     assert any(each["table"].startswith("bazaar.") for each in found["findings"])
+
+
+def test_a_filtered_task_is_the_cause(real: Real, tmp_path: Path) -> None:
+    tables = open_chain(LocalStorage(real.own), "end").tables()
+    log = take(real.log, tmp_path / "log")
+    log_faults.keep_rows_of(log, next(e.id for e in tables if e.full_name == "bazaar.members"))
+    code, (found,) = compare(real.repo, log)
+    causes = {e["table"]: e["cause"] for e in found["findings"] if e["table"].startswith("bazaar.")}
+    assert (code, set(causes.values()), "bazaar.members" in causes) == (5, {"filter"}, False)
+
+
+def test_stores_that_are_older_than_the_log(real: Real, tmp_path: Path) -> None:
+    """The files of a copy are newer than its last commit, at which it must be compared."""
+    tables = open_chain(LocalStorage(real.own), "end").tables()
+    table_id = next(each.id for each in tables if each.full_name == "bazaar.members")
+    late = real.moments["end"] + compose(3_600_000)
+    writer = LogWriter(tmp_path / "more", late)
+    writer.put(row_key(table_id, 10**9), b"late", late, late + 1)
+    log = take(real.log, tmp_path / "log")
+    shutil.copytree(writer.finish(late + 2) / "v1", log / "v1", dirs_exist_ok=True)
+    store = take(real.store, tmp_path / "store")
+    code, (found,) = compare(real.shared / "full", log, "--against", store)
+    assert (code, found["complete"]) == (0, True)
+    assert real.moments["after_delete"] < found["end_ts"] < late
+
+
+@pytest.mark.skipif(not IS_SOAK, reason="starts workers through SSH")
+def test_stores_on_their_own_hosts(real: Real, tmp_path: Path) -> None:
+    log = take(real.log, tmp_path / "log")
+    log_faults.remove_flush(log, random.Random(0))
+    source = "--storage", real.shared / "full", "--log", log, "--json", "--against"
+    local = bkctl("verify", *source, real.store)
+    with SshHosts(tmp_path / "home") as hosts:
+        hosts.add([real.store])
+        env = {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
+        remote = bkctl("verify", *source, "--topology", "prod", "--ssh-accept-new", env=env)
+    assert remote.code == local.code == 5, remote.stdout
+    assert remote.document[-1]["log_comparisons"] == local.document[-1]["log_comparisons"]
 
 
 @pytest.mark.parametrize("seed", range(rounds(3, 150)))

@@ -416,12 +416,17 @@ def _record_outcome(found: list[Verification], document: object) -> None:
         )
     if any(each.status == "damaged" for each in found):
         log.info("notice", _DAMAGE_HINT)
+    compared = [comparison for each in found for comparison in each.log_comparisons]
     tasks.record_result(
         document,
         name=found[0].name if len(found) == 1 else "",
         files=sum(each.files for each in found),
         size=sum(each.checked_bytes for each in found),
         errors=(failure for each in found for failure in failures(each)),
+        gauges={
+            "last_run_log_comparisons": sum(each.is_complete for each in compared),
+            "last_run_log_differing_keys": sum(each.differing_keys for each in compared),
+        },
     )
 
 

@@ -39,15 +39,18 @@ def record_result(
     files: int = 0,
     size: int = 0,
     errors: Iterable[Failure] = (),
+    gauges: dict[str, float] | None = None,
 ) -> None:
     """Record the running command's result for the user's hooks and the metrics file.
 
     `result` is the command's JSON output, and `name` is the backup that it worked on. `files` and
-    `size` are the number of files and bytes that it processed. A later call replaces the recorded
-    result.
+    `size` are the number of files and bytes that it processed, and `gauges` its own metrics. A
+    later call replaces the recorded result.
     """
     failures = tuple(errors)[:MAX_REPORTED_FAILURES]
-    _CurrentRun.outcome = CommandOutcome("", "", name, failures, files, size, 0.0, result)
+    _CurrentRun.outcome = CommandOutcome(
+        "", "", name, failures, files, size, 0.0, result, gauges or {}
+    )
 
 
 @contextlib.contextmanager
@@ -95,6 +98,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
         recorded.size,
         seconds,
         recorded.result,
+        recorded.gauges,
     )
 
 

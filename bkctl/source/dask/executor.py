@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.salvaged_stores import LeftOut, salvage_stores
@@ -361,8 +361,12 @@ class DaskExecutor:
     def _adapted(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> RangeJob | StoreJob:
         """Return a job with the storage, rate limit and resolved locks that apply to one agent."""
         if isinstance(job, StoreJob):
-            storage = self._storage_for(agent, job.job.storage, None)
-            return replace(job, job=replace(job.job, storage=storage))
+            storages = {
+                name: self._storage_for(agent, value, None)
+                for name, value in asdict(job.job).items()
+                if isinstance(value, StorageSpec)
+            }
+            return replace(job, job=replace(job.job, **storages))
         storage = self._storage_for(agent, job.task.storage, job.task.staging)
         if storage.rate_limit is not None:
             rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)

@@ -34,7 +34,7 @@ class StoreJob(Struct, frozen=True):
     - `view`: the store's index.
     - `place`: identifies the remote store snapshot whose paths `job` contains.
     - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
-    - `job`: a struct with a field `storage`, which is adapted to the store's machine.
+    - `job`: a struct, whose `StorageSpec` fields are adapted to the store's machine.
     """
 
     view: int

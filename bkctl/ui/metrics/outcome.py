@@ -26,6 +26,7 @@ class CommandOutcome(Struct, frozen=True):
     files    the number of files processed
     size     the number of bytes processed
     result   the document that `--json` prints, or None if the command ended before producing it
+    gauges   the values of the command's own metrics, by their names without the prefix
     """
 
     command: str
@@ -36,6 +37,7 @@ class CommandOutcome(Struct, frozen=True):
     size: int = 0
     seconds: float = 0.0
     result: object = None
+    gauges: dict[str, float] = {}
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the command's outcome as the JSON document that the user's

@@ -27,13 +27,27 @@ TASK_FAMILIES = (
         "Completion time (Unix time) of the last successful run; 0 if there has been none.",
     ),
 )
+_OWN_FAMILIES = {
+    "verify": (
+        MetricFamily(
+            "last_run_log_comparisons",
+            Gauge,
+            "Number of complete comparisons of a log with a later backup or with the stores.",
+        ),
+        MetricFamily(
+            "last_run_log_differing_keys",
+            Gauge,
+            "Number of keys that a point-in-time restore would get wrong, in those comparisons.",
+        ),
+    ),
+}
 
 
 class TaskMetrics(CommandMetrics):
     """The Prometheus metrics of one run of a command other than backup."""
 
     def __init__(self, command: str) -> None:
-        super().__init__(command, TASK_FAMILIES)
+        super().__init__(command, (*TASK_FAMILIES, *_OWN_FAMILIES.get(command, ())))
         # Create these series on the first run, because Prometheus cannot see an increase from an
         # absent series.
         for kind in sorted(KINDS):
@@ -57,5 +71,7 @@ class TaskMetrics(CommandMetrics):
         self._set("last_run_duration_seconds", outcome.seconds)
         self._set("last_run_files", outcome.files)
         self._set("last_run_size_bytes", outcome.size)
+        for name, value in outcome.gauges.items():
+            self._set(name, value)
         if is_success:
             self._set("last_success_timestamp_seconds", now)

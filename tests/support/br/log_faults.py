@@ -77,6 +77,41 @@ def remove_flush(folder: Path, rng: random.Random) -> None:
     path.unlink()
 
 
+def keep_rows_of(folder: Path, table_id: int) -> None:
+    """Leave only what a task with a filter for one table records: its rows and the meta keys."""
+    for path, metadata in _flushes(folder):
+        for group in metadata.file_groups:
+            kept = [each for each in group.parts if each.is_meta or each.table_id == table_id]
+            content = b""
+            for info in kept:
+                own = _records(folder, group.path, info)
+                rows = [each for each in own if info.is_meta or _split(each[0])[0][9:11] == b"_r"]
+                stored = _describe(info, rows)
+                info.range_offset, info.range_length = len(content), len(stored)
+                content += stored
+            kept = [DataFileInfo.FromString(e.SerializeToString()) for e in kept if e.length]
+            del group.parts[:]
+            group.parts.extend(kept)
+            group.length = len(content)
+            (folder / group.path).write_bytes(content)
+            if not kept:
+                (folder / group.path).unlink()
+        for group in [each for each in metadata.file_groups if not each.parts]:
+            metadata.file_groups.remove(group)
+        path.write_bytes(metadata.SerializeToString())
+
+
+def _describe(info: DataFileInfo, records: list[Record]) -> bytes:
+    """Make `info` describe `records`, and return their stored form."""
+    size = struct.Struct("<I").pack
+    plain = b"".join(size(len(key)) + key + size(len(value)) + value for key, value in records)
+    info.sha256, info.length = hashlib.sha256(plain).digest(), len(plain)
+    info.number_of_entries = len(records)
+    if records:
+        info.start_key, info.end_key = min(records)[0], max(records)[0]
+    return zstandard.compress(plain)
+
+
 def remove_record(folder: Path, rng: random.Random) -> None:
     """Remove one write record, and correct the metadata."""
     _edit(folder, rng, changes_value=False)
@@ -107,16 +142,13 @@ def _edit(folder: Path, rng: random.Random, *, changes_value: bool) -> None:
         if not changes_value and info.cf == "write" and len(records) > 1:
             del records[number]
             break
-    size = struct.Struct("<I").pack
-    plain = b"".join(size(len(key)) + key + size(len(value)) + value for key, value in records)
     old, content = (folder / group.path).read_bytes(), b""
     for each in group.parts:
         stored = old[each.range_offset :][: each.range_length]
         if each == info:
-            stored = zstandard.compress(plain)
+            stored = _describe(each, records)
         each.range_offset, each.range_length = len(content), len(stored)
         content += stored
-    info.sha256, info.length = hashlib.sha256(plain).digest(), len(plain)
-    info.number_of_entries, group.length = len(records), len(content)
+    group.length = len(content)
     (folder / group.path).write_bytes(content)
     path.write_bytes(metadata.SerializeToString())

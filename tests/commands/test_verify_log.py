@@ -1,0 +1,169 @@
+"""Compare small logs with later backups, in each way to ask for it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.tablecodec import TablePart
+from examples.make_store import END_TS, MID_TS
+from tests.support.br import log_migrations
+from tests.support.br.archives import BrArchive, schema
+from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import row_key, table_info
+from tests.support.console import bkctl
+from tests.support.handmade_backups import put
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+BASE = {1: (50, b"a"), 2: (50, b"b"), 3: (50, b"c")}
+LATER = {1: (50, b"a"), 2: (120, b"B"), 4: (140, b"d")}
+
+
+def backup(folder: Path, end_ts: int, rows: dict, table: str = "orders") -> None:
+    archive, part = BrArchive(folder, end_version=end_ts), TablePart(5)
+    archive.meta.schemas.append(schema("shop", table, 5))
+    records = [put(row_key(5, handle), ts, value) for handle, (ts, value) in rows.items()]
+    archive.add("write", records, (part.prefix, part.end))
+    archive.publish()
+
+
+def log_of(folder: Path, *, lacks: tuple[int, ...] = (), end_ts: int = 250, **more) -> Path:
+    log = LogWriter(folder, 90, **more)
+    for handle, ts, value in ((2, 120, b"B"), (3, 130, None), (4, 140, b"d"), (4, 210, b"late")):
+        if handle not in lacks and value:
+            log.put(row_key(5, handle), value, ts - 1, ts)
+        elif handle not in lacks:
+            log.delete(row_key(5, handle), ts - 1, ts)
+    return log.finish(end_ts)
+
+
+@pytest.fixture
+def repo(tmp_path: Path) -> Path:
+    backup(tmp_path / "repo/base", 100, BASE)
+    backup(tmp_path / "repo/later", 200, LATER)
+    return tmp_path / "repo"
+
+
+def verify(repo: Path, *options: object) -> tuple[int, dict]:
+    outcome = bkctl("verify", "--storage", repo, "--json", *options)
+    document = outcome.document
+    return outcome.code, document[-1] if isinstance(document, list) else document
+
+
+def test_each_kind_of_difference_is_named(repo: Path, tmp_path: Path) -> None:
+    log, metrics = log_of(tmp_path / "log", lacks=(2, 3, 4)), tmp_path / "metrics"
+    outcome = bkctl("verify", "--storage", repo, "--log", log, "--metrics-file", metrics)
+    assert outcome.code == 5
+    for line in (
+        "backup base plus the log differs from backup later",
+        "rows of table shop.orders: 1 missing, 1 not deleted, 1 with a wrong value",
+        "shop.orders_r2: with a wrong value",
+        "shop.orders_r3: not deleted",
+        "shop.orders_r4: missing",
+        "for later times, restore from later",
+    ):
+        assert line in outcome.stdout
+    assert "can be restored" not in outcome.stdout
+    assert "bkctl_verify_last_run_log_differing_keys 3" in metrics.read_text()
+    for options in (("--redact",), ("--redact", "--json")):
+        redacted = bkctl("verify", "--storage", repo, "--log", log, *options)
+        assert (redacted.code, "orders" in redacted.stdout) == (5, False)
+
+
+@pytest.mark.parametrize("lacks", [(), (3,)])
+@pytest.mark.parametrize("words", [("log",), ("later", "log"), ("--all",), ("--log", "{}/log")])
+def test_a_log_in_the_repository(repo: Path, words: tuple[str], lacks: tuple[int]) -> None:
+    log_of(repo / "log", lacks=lacks)
+    code, found = verify(repo, *(each.format(repo) for each in words))
+    (compared,) = found["log_comparisons"]
+    assert (code, compared["base"], compared["later"]) == (5 * len(lacks), "base", "later")
+
+
+def test_a_backup_after_the_checkpoint_is_passed_over(repo: Path, tmp_path: Path) -> None:
+    backup(repo / "newest", 300, BASE)
+    log = log_of(tmp_path / "log")
+    code, found = verify(repo, "--log", log)
+    assert (code, found["log_comparisons"][0]["later"]) == (0, "later")
+    for name in ("newest", "base"):
+        code, found = verify(repo, name, "--log", log)
+        assert (code, "log_comparisons" in found) == (0, False)
+        assert f"not compared with backup {name}" in found["notices"][-1]
+
+
+def test_what_prevents_a_comparison_is_no_finding(repo: Path, tmp_path: Path) -> None:
+    code, found = verify(repo, "--log", log_of(tmp_path / "short", lacks=(2,), end_ts=150))
+    assert (code, "spans no two backups" in found["notices"][-1]) == (0, True)
+    log = log_of(tmp_path / "secret", lacks=(2,), key=bytes(32))
+    code, found = verify(repo, "--log", log)
+    assert (code, "--log.crypter.key-file" in found["notices"][-1]) == (0, True)
+    key = "--log.crypter.key", bytes(32).hex()
+    assert verify(repo, "--log", log, *key)[0] == 5
+    for cheap in (("--level", "size"), ("--subset", "1/2")):
+        assert verify(repo, "--log", log, *key, *cheap)[0] == 0
+
+
+def test_the_rows_of_a_missing_file_are_named(repo: Path, tmp_path: Path) -> None:
+    log = log_of(tmp_path / "log")
+    next(log.rglob("*.log")).unlink()
+    code, found = verify(repo, "--log", log)
+    assert (code, found["status"], found["log_comparisons"][0]["differing_keys"]) == (
+        5,
+        "damaged",
+        3,
+    )
+
+
+def test_a_restore_into_the_table_is_the_cause(repo: Path, tmp_path: Path) -> None:
+    log_migrations.restore(log := log_of(tmp_path / "log", lacks=(4,)), 135, 145, [5])
+    code, found = verify(repo, "--log", log)
+    assert (code, found["log_comparisons"][0]["findings"][0]["cause"]) == (5, "import")
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_definitions_are_compared_with_those_of_br(tmp_path: Path, is_logged: bool) -> None:
+    backup(tmp_path / "repo/base", 100, BASE)
+    backup(tmp_path / "repo/later", 200, BASE, "renamed")
+    log = LogWriter(tmp_path / "log", 90)
+    if is_logged:
+        log.meta(b"DB:2", b"Table:5", table_info("renamed", 5), 150)
+    code, found = verify(tmp_path / "repo", "--log", log.finish(200))
+    findings = [(e["subject"], e["table"]) for e in found["log_comparisons"][0]["findings"]]
+    assert (code, findings) == ((0, []) if is_logged else (5, [("schema", "shop.renamed")]))
+
+
+def log_of_chain(chain: Path, folder: Path, skipped: int = 0) -> LogWriter:
+    """Return a log with the changes of the sample's incremental backup, but for the first few."""
+    reader, log = open_chain(LocalStorage(chain), "incr"), LogWriter(folder, MID_TS)
+    for key, value in list(reader.versions_after(0, KeyRange(b"", b"")))[skipped:]:
+        if value is None:
+            log.delete(key, MID_TS, MID_TS + 1)
+        else:
+            log.put(key, value, MID_TS, MID_TS + 1)
+    return log
+
+
+def test_an_incremental_backup_is_compared_with_its_chain(own_chain: Path, tmp_path: Path) -> None:
+    for skipped in (0, 2):
+        log = log_of_chain(own_chain, tmp_path / f"log{skipped}", skipped).finish(END_TS)
+        code, found = verify(own_chain, "--log", log)
+        (compared,) = found["log_comparisons"]
+        assert (code, compared["differing_keys"]) == (5 if skipped else 0, skipped)
+        assert bool(compared["read_keys"]) == bool(skipped)
+
+
+def test_commits_after_the_recovery_point_are_undecided(own_chain: Path, tmp_path: Path) -> None:
+    log = log_of_chain(own_chain, tmp_path / "log")
+    log.put(row_key(100, 10**9), b"in flight", END_TS - 6, END_TS - 5)
+    path, folder = own_chain / "incr/report.json", log.finish(END_TS)
+    report = json.loads(path.read_text())
+    for through, expected in ((END_TS - 5, (5, 0)), (END_TS - 6, (0, 1))):
+        report["covered"] = [each | {"through": through} for each in report["covered"]]
+        path.write_text(json.dumps(report))
+        code, found = verify(own_chain, "--log", folder)
+        assert (code, found["log_comparisons"][0]["undecided_keys"]) == expected
