@@ -171,3 +171,12 @@ def test_keys_with_equal_hashes_are_distinguished(monkeypatch):
     monkeypatch.setattr(KeySum, "numbers", lambda self, keys: keys.lengths.astype("u8"))
     old, new = ([(versioned_key(b"a", ts), record(ts, True))] for ts in (10, 110))
     assert changed(Batches(new, []), Batches(old, []), WRITES) == new
+
+
+def test_rawkv_value_that_was_replaced_under_its_timestamp_is_returned() -> None:
+    def pairs(*values: bytes) -> list[Record]:
+        return [(versioned_key(b"%d" % n, 10), each + b"\x00") for n, each in enumerate(values)]
+
+    long = b"x" * 1000
+    old, new = pairs(b"same", long, b"old", long + b"1"), pairs(b"same", long, b"new", long + b"2")
+    assert changed(Batches(new, []), Batches(old, [1]), RAW_PAIRS) == new[2:]
