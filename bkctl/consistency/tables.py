@@ -27,6 +27,8 @@ from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 
+_NO_COUNTERS = dict.fromkeys(("auto_inc_id", "auto_inc_id_extra", "auto_rand_id"), 0)
+
 
 class CheckedIndex(Struct, frozen=True):
     """An index with entries in TiKV.
@@ -121,9 +123,13 @@ def tables_in_meta_keys(
     schemas: SchemaReader, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[Skipped]]:
     """Do as `select_tables` does, for the tables in TiDB's meta keys: all, or those with `ids`."""
-    infos = [e for e in schemas.all_tables(keep_unreadable=True) if not ids or e.id in ids]
+    infos = list(schemas.all_tables(keep_unreadable=True))
     schemas.read_counters(infos)
-    return select_tables(infos, schemas.table_info_with_counters)
+    wanted = (each for each in infos if not ids or each.id in ids)
+    if schemas.has_counters:
+        return select_tables(wanted, schemas.table_info_with_counters)
+    # TiDB's system tables always have counters, so another program has written these schemas.
+    return select_tables(wanted, lambda info: {**info.document, **_NO_COUNTERS})
 
 
 def _table(

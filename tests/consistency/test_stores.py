@@ -113,6 +113,12 @@ def test_an_inconsistent_table_does_not_make_its_store_damaged(tmp_path):
 
 
 @in_process
+def test_counters_are_not_compared_in_schemas_that_have_none(tmp_path):
+    done = doctor(only_store(tmp_path / "s", pairs(without=list(schemas())[-1])))
+    assert (done.code, done.document["row_check"]["compared_indexes"]) == (0, 1)
+
+
+@in_process
 def test_rows_are_read_from_the_majority(tmp_path):
     lacking = replica(tmp_path, 1, pairs(without=row_key(3)) | {row_key(9): row(9)[row_key(9)]})
     found = doctor(lacking, *(replica(tmp_path, n, pairs()) for n in (2, 3))).document

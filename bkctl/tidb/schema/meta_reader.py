@@ -224,6 +224,11 @@ class SchemaReader:
                 table_counters = self._counters.setdefault(int(table_id), {})
                 table_counters.setdefault(kind, []).append(_number(value, field))
 
+    @property
+    def has_counters(self) -> bool:
+        """Whether `read_counters` has found any counter."""
+        return bool(self._counters)
+
     def table_info_with_counters(self, table: TableInfo) -> Document:
         """Return a table's definition in the form that br writes to backupmeta.
 
