@@ -57,6 +57,8 @@ class Real:
             self.back_up(folder / "own", "full")
         self.own = folder / "own"
         take(self.repo / "end", self.own / "end")
+        self.base = dict(open_chain(LocalStorage(self.own), "full").pairs(b"", b""))
+        self.tables = open_chain(LocalStorage(self.own), "end").tables()
 
     def back_up(self, repo: Path, label: str, *options: object) -> None:
         source = "--db", self.store, "--region-map", "store", "--end-ts", self.moments[label]
@@ -117,7 +119,7 @@ def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path)
 
 
 def test_a_filtered_task_is_the_cause(real: Real, tmp_path: Path) -> None:
-    tables = open_chain(LocalStorage(real.own), "end").tables()
+    tables = real.tables
     log = take(real.log, tmp_path / "log")
     log_faults.keep_rows_of(log, next(e.id for e in tables if e.full_name == "bazaar.members"))
     code, (found,) = compare(real.repo, log)
@@ -127,7 +129,7 @@ def test_a_filtered_task_is_the_cause(real: Real, tmp_path: Path) -> None:
 
 def test_stores_that_are_older_than_the_log(real: Real, tmp_path: Path) -> None:
     """The files of a copy are newer than its last commit, at which it must be compared."""
-    tables = open_chain(LocalStorage(real.own), "end").tables()
+    tables = real.tables
     table_id = next(each.id for each in tables if each.full_name == "bazaar.members")
     late = real.moments["end"] + compose(3_600_000)
     writer = LogWriter(tmp_path / "more", late)
@@ -162,10 +164,9 @@ def test_each_fault_is_found_with_its_rows(real: Real, tmp_path: Path, seed: int
     repo = {"br": real.repo, "own": real.own, "store": real.shared / "full"}[side]
     code, (found,) = compare(repo, log, *(("--against", real.store) if side == "store" else ()))
 
-    base = dict(open_chain(LocalStorage(real.own), "full").pairs(b"", b""))
     times = real.moments["full"], found["end_ts"]
-    true, given = (base | log_faults.changes(each, *times) for each in (real.log, log))
-    tables = open_chain(LocalStorage(real.own), "end").tables()
+    true, given = (real.base | log_faults.changes(each, *times) for each in (real.log, log))
+    tables = real.tables
     names = {i: name for table in tables for i, name in table.physical_names.items()}
     indexes = {(i, e.id): e.name for t in tables for i in t.physical_ids for e in t.indexes}
     wrong = defaultdict(list)
@@ -177,16 +178,19 @@ def test_each_fault_is_found_with_its_rows(real: Real, tmp_path: Path, seed: int
             if index not in ("dropped", "by_money"):
                 wrong[names[part.table_id], index].append(key.hex().upper())
 
-    meta = [each for each in found["findings"] if each["subject"] in ("schema", "meta_keys")]
-    rest = {(e["table"], e["index"]): e for e in found["findings"] if e not in meta}
-    assert code == 5 if wrong else not found["findings"]
-    assert {e["key"] for each in meta for e in each["examples"]} <= set(wrong["meta"])
-    assert bool(meta) == bool(wrong.pop("meta"))
+    # A key that the later backup lacks may have been committed after its recovery point.
+    assert all(not each["missing"] for each in found["undecided"])
+    reported = defaultdict(list)
+    for each in (*found["findings"], *found["undecided"]):
+        is_meta = each["subject"] in ("schema", "meta_keys")
+        reported["meta" if is_meta else (each["table"], each["index"])].append(each)
+    assert code == 5 or not found["findings"]
     # Without the DDL that added it, a restore would not rebuild the index.
-    if meta:
-        rest.pop(("bazaar.members", "by_money"), None)
-    assert rest.keys() == wrong.keys()
+    if "meta" in wrong:
+        reported.pop(("bazaar.members", "by_money"), None)
+    assert reported.keys() == wrong.keys()
     for place, keys in wrong.items():
-        each = rest[place]
-        assert each["missing"] + each["extra"] + each["wrong_value"] == len(keys)
-        assert [example["key"] for example in each["examples"]] == keys[:5]
+        own = reported[place]
+        assert sum(e["missing"] + e["extra"] + e["wrong_value"] for e in own) == len(keys)
+        assert {keys[0]} <= {e["key"] for each in own for e in each["examples"]} <= set(keys)
+    assert side != "store" or not found["undecided"]

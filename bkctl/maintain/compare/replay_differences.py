@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bkctl.codec.batch_join import aligned
 from bkctl.codec.sorted_strings import search, unequal
-from bkctl.codec.strings import U64, ByteStrings, Mask
+from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Advance
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
@@ -91,15 +91,15 @@ class ReplayCounts(Struct):
     """
 
     groups: dict[Group, Tally] = {}
-    undecided: int = 0
+    undecided: dict[Group, Tally] = {}
     newest_ts: int = 0
     ahead_ts: int = 0
 
     def add(self, other: ReplayCounts) -> None:
         """Include the result of later key ranges."""
-        for group, tally in other.groups.items():
-            self.groups.setdefault(group, Tally()).add(tally)
-        self.undecided += other.undecided
+        for own, more in ((self.groups, other.groups), (self.undecided, other.undecided)):
+            for group, tally in more.items():
+                own.setdefault(group, Tally()).add(tally)
         self.newest_ts = max(self.newest_ts, other.newest_ts)
         self.ahead_ts = max(self.ahead_ts, other.ahead_ts)
 
@@ -189,15 +189,21 @@ def _count(
     if certainty.meta_since:
         is_older = (ours.commit_ts == 0) & (theirs.commit_ts <= certainty.meta_since)
         counts &= ~(is_older & _within(keys, KeySet((KeyRange(META, META_END),))))
-    found.undecided += int(is_undecided.sum())
     found.ahead_ts = max(found.ahead_ts, int(ours.commit_ts[is_ahead & counts].max(initial=0)))
+    _tally(found.groups, keys, np.flatnonzero(counts), ours, theirs)
+    _tally(found.undecided, keys, np.flatnonzero(is_undecided), ours, theirs)
+
+
+def _tally(
+    tallies: dict[Group, Tally], keys: ByteStrings, rows: I64, ours: _Side, theirs: _Side
+) -> None:
+    """Add the differing keys at the positions `rows` to the tallies of their groups."""
     faults = {
         Fault.MISSING: ~ours.exists,
         Fault.EXTRA: ~theirs.exists,
         Fault.WRONG: ours.exists & theirs.exists,
     }
     unlogged = theirs.commit_ts * (theirs.commit_ts > ours.commit_ts)
-    rows = np.flatnonzero(counts)
     for group, first, stop in _groups(keys.take(rows)):
         own = rows[first:stop]
         times = unlogged[own][unlogged[own] > 0]
@@ -211,7 +217,7 @@ def _count(
             ],
             *((int(times.min()), int(times.max())) if len(times) else ()),
         )
-        found.groups.setdefault(group, Tally()).add(tally)
+        tallies.setdefault(group, Tally()).add(tally)
 
 
 def _within(keys: ByteStrings, wanted: KeySet) -> Mask:

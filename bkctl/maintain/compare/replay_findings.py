@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.maintain.compare.replay_differences import Example, Fault, Group, ReplayCounts, Tally
 from bkctl.maintain.compare.replay_plan import Replayed
@@ -27,7 +26,7 @@ class Judge:
     def __init__(self, replayed: Replayed, tables: Sequence[TableInfo]) -> None:
         self._replayed, self._tables = replayed, tables
         self.names = TableNames.of([*replayed.base_tables, *tables])
-        self.handled: dict[Handled, list[str]] = {}
+        self.handled: dict[Handled, dict[str, None]] = {}
 
     def note_omitted(self, expected: KeySet) -> None:
         """List the tables that were not compared, because they are dropped or not in the base."""
@@ -64,23 +63,22 @@ class Judge:
                 add(table, Fault.EXTRA)
         return found
 
-    def findings(self, counts: ReplayCounts) -> list[ReplayFinding]:
-        """Return what a restore would get wrong, users' tables first."""
+    def findings(self, tallies: dict[Group, Tally], *, explains: bool) -> list[ReplayFinding]:
+        """Return those differences that a restore does not handle, users' tables first."""
         system = {e for t in self._tables if t.database.is_system for e in t.physical_ids}
         groups = sorted(
-            self._wrong_groups(counts),
+            self._wrong_groups(tallies),
             key=lambda each: (not each.table_id or each.table_id in system, each.is_meta, each),
         )
-        rest = iter(groups)
         return [
-            *(self._finding(e, counts.groups[e], True) for e in islice(rest, _MOST_EXPLAINED)),
-            *(self._finding(each, counts.groups[each], False) for each in rest),
+            self._finding(each, tallies[each], explains and number < _MOST_EXPLAINED)
+            for number, each in enumerate(groups)
         ]
 
-    def _wrong_groups(self, counts: ReplayCounts) -> Iterator[Group]:
+    def _wrong_groups(self, groups: Iterable[Group]) -> Iterator[Group]:
         current = TableNames.of(self._tables)
         rebuilt: KeySet | None = None
-        for group in counts.groups:
+        for group in groups:
             if not group.index_id or group.table_id not in current.tables:
                 yield group
                 continue
@@ -99,9 +97,7 @@ class Judge:
                 yield group
 
     def _note(self, reason: Handled, name: str) -> None:
-        names = self.handled.setdefault(reason, [])
-        if name not in names[-1:]:
-            names.append(name)
+        self.handled.setdefault(reason, {})[name] = None
 
     def _finding(self, group: Group, tally: Tally, explains: bool) -> ReplayFinding:
         if group.is_meta:

@@ -71,7 +71,7 @@ class LogComparison(Struct, frozen=True):
     keys: int
     findings: tuple[ReplayFinding, ...]
     handled: dict[Handled, list[str]]
-    undecided: int
+    undecided: tuple[ReplayFinding, ...]
     is_complete: bool
     names: TableNames
 

@@ -299,7 +299,8 @@ class LogComparer:
         """Add the `results` to `counts`, and return the verification with the comparison."""
         for each in results:
             counts.add(each.replayed or ReplayCounts())
-        findings = tuple(judge.findings(counts))
+        findings = tuple(judge.findings(counts.groups, explains=True))
+        undecided = tuple(judge.findings(counts.undecided, explains=False))
         comparison = LogComparison(
             replayed.base.backups[-1],
             later,
@@ -307,8 +308,8 @@ class LogComparer:
             replayed.log.end_ts,
             sum(each.kvs for each in results),
             findings,
-            judge.handled,
-            counts.undecided,
+            {reason: list(names) for reason, names in judge.handled.items()},
+            undecided,
             all(each.replayed is not None for each in results),
             judge.names,
         )

@@ -53,8 +53,9 @@ def comparison_document(found: LogComparison) -> dict[str, object]:
         "complete": found.is_complete,
         "read_keys": found.keys,
         "differing_keys": found.differing_keys,
-        "undecided_keys": found.undecided,
+        "undecided_keys": sum(each.tally.total for each in found.undecided),
         "findings": list(map(_finding_document, found.findings)),
+        "undecided": list(map(_finding_document, found.undecided)),
         "handled": {
             reason.value: list(redaction.names(names)) for reason, names in found.handled.items()
         },
@@ -131,11 +132,14 @@ def _lines(found: LogComparison) -> Iterator[str]:
         rest = f" and {more:,} more (see --json)" if more > 0 else ""
         yield f"  notice: {_HANDLED[reason]}: {', '.join(map(_hidden, names[:_MAX_NAMED]))}{rest}"
     if found.undecided:
+        total = sum(each.tally.total for each in found.undecided)
         yield (
-            f"  notice: {format_count(found.undecided, 'key')} cannot be decided, because "
+            f"  notice: {format_count(total, 'differing key')} cannot be decided, because "
             f"{_later(found)} may lack the last commits before that time, or may have only later "
             "versions"
         )
+    for each in found.undecided[:_MAX_NAMED]:
+        yield f"    {_head(each)}, such as {describe_key(each.tally.examples[0].raw_key)}"
 
 
 def _later(found: LogComparison) -> str:
