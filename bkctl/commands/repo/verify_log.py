@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.maintain.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:
@@ -42,7 +43,13 @@ def with_comparisons(
     if found.log_range is None:
         return found  # The damage has been reported.
     started_at = time.monotonic()
-    with contextlib.closing(LogComparer(request, workers, found)) as comparer:
+    try:
+        comparer = LogComparer(request, workers, found)
+    except (CorruptionError, DamagedBackupError):
+        if found.damages:
+            return found  # The reported damage makes the whole log unreadable.
+        raise
+    with contextlib.closing(comparer):
         comparer.with_backups(names, is_optional=against is not None)
         if against is not None:
             comparer.with_stores(against, names[-1] if names else None, replicas)

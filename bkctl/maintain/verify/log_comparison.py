@@ -125,8 +125,8 @@ class LogComparer:
                 break
         if self.found is before and not is_optional:
             notice = (
-                "the log was not compared with a later backup, because it spans no two backups; "
-                "take another backup, or compare it with the stores by --against"
+                "the log was not compared with a later backup, because it spans no two backups of "
+                "its cluster; take another backup, or compare it with the stores by --against"
             )
             self.found = _with_remarks(self.found, notices=[notice])
 
