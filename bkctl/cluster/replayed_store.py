@@ -86,18 +86,19 @@ class RaftSource(Source):
                 "were restored from compacted entries that are still on disk"
             )
 
-    def held_spans(self) -> list[Span]:
+    def held_spans(self, *, only_applied: bool = False) -> list[Span]:
         """Return the sorted, half-open ranges of data keys of which the store has a replica.
 
-        That is all keys if the replicas are unknown.
+        That is all keys if the replicas are unknown. `only_applied` leaves out the replicas that
+        may have unapplied Raft entries.
         """
         if not self.replica_statuses:
-            return [(DATA_START, DATA_END)]
+            return [] if only_applied and self._has_regions else [(DATA_START, DATA_END)]
         spans: list[Span] = []
         for start, end in sorted(
             (DATA_START + each.start_key, DATA_START + each.end_key if each.end_key else DATA_END)
             for each in self.replica_statuses
-            if each.has_data
+            if each.has_data and not (only_applied and each.above)
         ):
             if spans and start <= spans[-1][1]:
                 spans[-1] = spans[-1][0], max(end, spans[-1][1])

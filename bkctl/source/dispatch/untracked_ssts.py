@@ -45,15 +45,16 @@ def check_untracked_ssts(source: RaftSource) -> None:
     salvage mode, a file that needs no rebuilt MANIFEST is read, and its keys are uncertain.
     """
     options = source.options
-    held = source.held_spans() if source.unknown_files else []
     for path in source.unknown_files:
         if (sample := _sample(path, source)) is None:
             continue
         # A rebuild has already compared the file's sequence numbers with the WAL.
         if sample.sequence > source.last_sequence and not options.rebuilds:
             raise _refusal(path, "records newer than any in the store", source)
-        if source.is_live or sample.family not in source.families:
+        if source.is_live:
             continue
+        # A killed ingestion leaves a file that an unapplied Raft entry ingests again.
+        held = source.held_spans(only_applied=sample.is_ingested)
         if (key := _absent_key(sample, held, source)) is None:
             continue
         if not options.salvages or sample.is_ingested:
@@ -105,11 +106,16 @@ def _absent_key(sample: _Sample, held: Sequence[Span], source: RaftSource) -> by
     from bkctl.store.scan.table_cache import Tables
 
     needed = [key for key in sample.keys if key < DATA_START or _is_within(key, held)]
+    # The files that TiKV ingests do not name their column family.
+    families = [each for each in source.families if sample.family in (each, "")]
+    for family in families:
+        needed = list(source.missing(family, needed))
     with closing(Tables(source.db_dir)) as tables:
-        for key in source.missing(sample.family, needed):
+        for key in needed if families else ():
             # If only RocksDB can read the files, its answer stands.
             with suppress(UnreadableError):
-                if Lookup(tables, sample.family, key, key + b"\0").has_record(key):
+                lookups = (Lookup(tables, each, key, key + b"\0") for each in families)
+                if any(lookup.has_record(key) for lookup in lookups):
                     continue
             return key
     return None

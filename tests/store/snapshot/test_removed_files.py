@@ -17,7 +17,8 @@ from bkctl.source.dispatch.local_executor import check_store
 from bkctl.store.db.open_database import open_database
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
-from tests.store.encrypted import Records, records_of
+from tests.store.at_rest import encrypt_store
+from tests.store.encrypted import Records, options_of, records_of
 from tests.store.snapshot.test_damaged_tails import make_store
 from tests.store.snapshot.test_manifest_rescue import flip
 from tests.support import unlisted_files as unlist
@@ -96,7 +97,7 @@ def test_only_the_keys_of_replicas_count(tmp_path: Path, monkeypatch: pytest.Mon
     db_dir, file, _ = store_with(tmp_path)
     unlist.by_hand(db_dir, file)
     held = [(b"z1", b"z2")]
-    monkeypatch.setattr(RaftSource, "held_spans", lambda self: held)
+    monkeypatch.setattr(RaftSource, "held_spans", lambda self, **options: held)
     assert examine(SourceOptions(tmp_path))[1] == []
     held.insert(0, (b"z0100", b"z0200"))
     assert examine(SourceOptions(tmp_path, salvages=True))[1] == held[:1]
@@ -112,6 +113,27 @@ def test_a_file_that_no_manifest_mentions_is_read(tmp_path: Path, rebuilds: bool
         examine(options)
     records, uncertain = examine(replace(options, salvages=True, rebuilds=rebuilds))
     assert (records, uncertain) == (truth, [(file.smallest_key, file.largest_key + b"\0")])
+
+
+@pytest.mark.parametrize("tool", [unlist.like_ldb, unlist.without_trace])
+def test_the_files_of_an_encrypted_store_are_read(tmp_path: Path, tool: Tool) -> None:
+    db_dir, older, newer = store_with(tmp_path)
+    truth, _ = examine(SourceOptions(tmp_path))
+    tool(db_dir, older)
+    unlist.like_ldb(db_dir, newer)
+    records, uncertain = examine(options_of(encrypt_store(tmp_path), salvages=True))
+    assert (records, len(uncertain)) == (truth, 2)
+
+
+def test_an_ingested_file_that_no_manifest_mentions_is_refused(tmp_path: Path) -> None:
+    db_dir, older, ingested = store_with(tmp_path, "ingested")
+    shutil.copy(db_dir / ingested.name, db_dir / "000900.sst")
+    assert examine(SourceOptions(tmp_path))[1] == []
+    for file in (older, ingested):
+        unlist.without_trace(db_dir, file)
+        (db_dir / file.name).unlink()
+    with pytest.raises(CorruptionError, match=r"000900\.sst: this SST file contains key"):
+        examine(SourceOptions(tmp_path))
 
 
 def pinned_after_deletion(db_dir: Path, file: LiveFile) -> None:
