@@ -26,10 +26,11 @@ from bkctl.mvcc.format.lock import Lock, parse_lock
 from bkctl.mvcc.format.write import DELETE
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-from bkctl.source.replicas.task import Chunk, Detail, KeyState, ReplicaSummary, ReplicaTask
+from bkctl.source.replicas.messages import Chunk, Detail, KeyState, ReplicaSummary
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
+    from bkctl.source.worker.messages import BackupTask
     from bkctl.store.db.database import Database
 
 CHUNK_KEYS = 1 << 12
@@ -82,21 +83,25 @@ class _Digest:
 
 
 def summarize_replica(
-    task: ReplicaTask, brange: BackupRange, database: Database, advance: Callable[[int, int], None]
+    task: BackupTask,
+    detail: Detail,
+    brange: BackupRange,
+    database: Database,
+    advance: Callable[[int, int], None],
 ) -> ReplicaSummary:
     """Describe a replica's data in a range; raise CorruptionError if it cannot be read.
 
     In chunks and key lists, a version whose value is missing counts as absent.
     """
-    batches = _counted(_batches(task, brange, database), advance)
+    batches = _counted(_batches(task, detail, brange, database), advance)
     locks = _locks(task, brange, database)
     suffix = 0 if brange.is_raw else TS_SIZE
-    if task.detail is Detail.KEYS:
+    if detail is Detail.KEYS:
         return ReplicaSummary(brange.view, keys=_key_states(batches, locks, suffix))
     digests, hasher = [_Digest(brange.data_start_key)], KeySum()
     for batch in batches:
         start = 0
-        if task.detail is Detail.CHUNKS:
+        if detail is Detail.CHUNKS:
             keys = batch.keys.trimmed(0, suffix)
             for cut in np.flatnonzero(hasher.numbers(keys) % np.uint64(CHUNK_KEYS) == 0).tolist():
                 if keys[cut] > digests[-1].start:
@@ -117,16 +122,18 @@ def _counted(batches: Iterator[_Batch], advance: Callable[[int, int], None]) -> 
         yield batch
 
 
-def _batches(task: ReplicaTask, brange: BackupRange, database: Database) -> Iterator[_Batch]:
+def _batches(
+    task: BackupTask, detail: Detail, brange: BackupRange, database: Database
+) -> Iterator[_Batch]:
     lower, upper = brange.data_start_key, brange.data_end_key
     if task.is_raw:
         raw = RawScanner(database, task.family, lower, upper, task.raw_layout)
         while (pairs := raw.scan_batch()) is not None:
             yield _Batch(*pairs, np.zeros(len(pairs[0]), bool))
         return
-    deletes_after = 0 if task.detail is Detail.KEYS else None
+    deletes_after = 0 if detail is Detail.KEYS else None
     scanner = EntryScanner(database, lower, upper, 0, task.end_ts, deletes_after)
-    if task.detail is not Detail.RANGE:
+    if detail is not Detail.RANGE:
         scanner.sieve = ValueSieve(database, upper, 1)
     while (entries := scanner.scan_entries(_BATCH_BYTES)) is not None:
         for segment in entries.segments:
@@ -135,7 +142,7 @@ def _batches(task: ReplicaTask, brange: BackupRange, database: Database) -> Iter
 
 
 def _locks(
-    task: ReplicaTask, brange: BackupRange, database: Database
+    task: BackupTask, brange: BackupRange, database: Database
 ) -> Iterator[tuple[bytes, Lock]]:
     if task.is_raw:
         return

@@ -22,8 +22,9 @@ from bkctl.source.model.output import Output
 from bkctl.source.model.replica_check import Difference
 from bkctl.source.plan.build_plan import Regions, plan_store_reads
 from bkctl.source.replicas.dropped_tables import DroppedTables
+from bkctl.source.replicas.messages import Detail, ReplicaSummary
 from bkctl.source.replicas.replica_sets import ReplicaSet, with_same_stores
-from bkctl.source.replicas.task import Detail, ReplicaSummary, ReplicaTask
+from bkctl.source.replicas.task import ReplicaTask
 from bkctl.source.replicas.voting import Tally, differing_spans
 from bkctl.source.scan.snapshots import build_task, scan_once
 

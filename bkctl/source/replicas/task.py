@@ -1,61 +1,19 @@
-"""Define what a worker reports about its store's replica of a key range."""
+"""Define the worker task of a comparison of replicas."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import Enum
 from typing import TYPE_CHECKING
 
-from msgspec import Struct, msgpack
+from msgspec import msgpack
 
+from bkctl.source.replicas.digests import summarize_replica
+from bkctl.source.replicas.messages import Detail
 from bkctl.source.worker.summaries import StoredRangeTask
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.store.db.database import Database
-
-
-class Detail(Enum):
-    """One digest for the whole range, one for each chunk of it, or every key."""
-
-    RANGE = "range"
-    CHUNKS = "chunks"
-    KEYS = "keys"
-
-
-class Chunk(Struct, frozen=True, array_like=True, gc=False):
-    """The digest of the data from the data key `start` up to the next chunk."""
-
-    start: bytes
-    digest: bytes
-
-
-class KeyState(Struct, frozen=True, array_like=True, gc=False):
-    """What a replica has for the data key `key`, which has no timestamp.
-
-    `commit_ts` and `checksum` are those of the visible version, if there is one. `newest_ts` also
-    takes account of a delete, which GC removes at a different time on each store, and of the lock.
-    """
-
-    key: bytes
-    commit_ts: int | None = None
-    checksum: int = 0
-    lock_ts: int = 0
-    lock_checksum: int = 0
-    newest_ts: int = 0
-
-    @property
-    def shown(self) -> tuple[int | None, int, int, int]:
-        """The part that is the same on all intact replicas at one Raft index."""
-        return self.commit_ts, self.checksum, self.lock_ts, self.lock_checksum
-
-
-class ReplicaSummary(Struct, frozen=True, array_like=True):
-    """The report for the store with index `view`; it has `keys` or `chunks`, by the `Detail`."""
-
-    view: int
-    chunks: list[Chunk] = []
-    keys: list[KeyState] = []
 
 
 class ReplicaTask(StoredRangeTask, frozen=True):
@@ -66,6 +24,4 @@ class ReplicaTask(StoredRangeTask, frozen=True):
     def summarize(
         self, brange: BackupRange, database: Database, advance: Callable[[int, int], None]
     ) -> bytes:
-        from bkctl.source.replicas.digests import summarize_replica
-
-        return msgpack.encode(summarize_replica(self, brange, database, advance))
+        return msgpack.encode(summarize_replica(self, self.detail, brange, database, advance))

@@ -11,8 +11,8 @@ from msgspec import Struct, field
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.model.replica_check import Difference, DifferingKey, StoredVersion
+from bkctl.source.replicas.messages import Chunk, KeyState
 from bkctl.source.replicas.replica_sets import ReplicaSet
-from bkctl.source.replicas.task import Chunk, KeyState
 from bkctl.tidb.tablecodec import table_of
 
 _EXAMPLES = 3
