@@ -85,12 +85,23 @@ groups:
 
       - alert: BackupDamaged
         # Exit code 5. The alert fires until a later verification succeeds.
-        expr: bkctl_verify_last_run_exit_code == 5
+        # DataInconsistent covers the findings in valid files.
+        expr: >-
+          bkctl_verify_last_run_exit_code == 5
+          unless ignoring (kind) bkctl_verify_last_run_findings{kind="files"} == 0
         labels:
           severity: page
         annotations:
           summary: "A backup that {{ $labels.instance }} verified is corrupt"
           description: "Take a full backup now to start a new backup chain. Check the log of bkctl verify."
+
+      - alert: DataInconsistent
+        expr: bkctl_doctor_last_run_findings > 0 or bkctl_verify_last_run_findings{kind!="files"} > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "A check on {{ $labels.instance }} has findings of the kind {{ $labels.kind }}"
+          description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/check.md."
 
       - alert: BackupNotVerified
         expr: time() - bkctl_verify_last_success_timestamp_seconds > 10 * 86400

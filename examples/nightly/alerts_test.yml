@@ -208,3 +208,30 @@ tests:
             exp_annotations:
               summary: "The last prune or verify on kv1 had warnings"
               description: "The repository may have a corrupt backup, or one that cannot be removed. Check bkctl's log."
+
+  - name: findings in valid files are not called corruption
+    interval: 1h
+    input_series:
+      - series: bkctl_verify_last_run_exit_code{instance="kv1"}
+        values: "0 5"
+      - series: bkctl_verify_last_run_findings{instance="kv1", kind="files"}
+        values: "0 0"
+      - series: bkctl_verify_last_run_findings{instance="kv1", kind="indexes"}
+        values: "0 2"
+    alert_rule_test:
+      - alertname: DataInconsistent
+        eval_time: 0h
+        exp_alerts: []
+      - alertname: BackupDamaged
+        eval_time: 1h
+        exp_alerts: []
+      - alertname: DataInconsistent
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels:
+              severity: page
+              instance: kv1
+              kind: indexes
+            exp_annotations:
+              summary: "A check on kv1 has findings of the kind indexes"
+              description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/check.md."

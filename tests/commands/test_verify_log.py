@@ -70,7 +70,7 @@ def test_each_kind_of_difference_is_named(repo: Path, tmp_path: Path) -> None:
     ):
         assert line in outcome.stdout
     assert "can be restored" not in outcome.stdout
-    assert "bkctl_verify_last_run_log_differing_keys 3" in metrics.read_text()
+    assert 'bkctl_verify_last_run_findings{kind="log"} 3' in metrics.read_text()
     for options in (("--redact",), ("--redact", "--json")):
         redacted = bkctl("verify", "--storage", repo, "--log", log, *options)
         assert (redacted.code, "orders" in redacted.stdout) == (5, False)

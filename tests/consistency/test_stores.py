@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import struct
 
 import pytest
@@ -104,7 +105,13 @@ def test_the_check_leaves_the_prediction_of_the_backup_exact(tmp_path):
 
 @in_process
 def test_an_inconsistent_table_does_not_make_its_store_damaged(tmp_path):
-    done = doctor(only_store(tmp_path / "s", pairs(without=row_key(3), counter=4)))
+    store, metrics = (
+        only_store(tmp_path / "s", pairs(without=row_key(3), counter=4)),
+        tmp_path / "m.prom",
+    )
+    done = doctor(store, options=("--json", "--metrics-file", metrics))
+    counts = re.findall(r'doctor_last_run_findings{kind="(\w+)"} (\d)', metrics.read_text())
+    assert dict(counts) == {"files": "0", "rows": "0", "indexes": "1", "counters": "1"}
     found = done.document
     assert (done.code, found["status"], found["stores"][0]["state"]) == (5, "inconsistent", "ok")
     assert examples(found["row_check"]["mismatches"]) == [("missing_row", row_key(3))]

@@ -16,7 +16,7 @@ from bkctl.cli import app
 from bkctl.commands.framework.config_file import load_config
 from bkctl.regions import pd
 from bkctl.ui.metrics.backup_metrics import FAMILIES
-from bkctl.ui.metrics.task_metrics import TASK_FAMILIES
+from bkctl.ui.metrics.task_metrics import FINDINGS, TASK_FAMILIES
 from tests.conftest import SampleStore
 from tests.support.console import NO_HOME
 from tests.support.fake_cluster.cluster import Cluster
@@ -29,6 +29,7 @@ SCRIPT = NIGHTLY / "bkctl-nightly.sh"
 NAMES = {f"bkctl_backup_{family.name}" for family in FAMILIES} | {
     f"bkctl_{command}_{family.name}" for command in ("verify", "prune") for family in TASK_FAMILIES
 }
+NAMES |= {f"bkctl_{command}_{FINDINGS.name}" for command in ("verify", "doctor")}
 
 
 def tool(name: str, package: str) -> str:

@@ -110,6 +110,7 @@ def doctor(
         Commands,
         diagnosis_document,
         diagnosis_failures,
+        diagnosis_finding_counts,
         print_diagnosis,
     )
 
@@ -150,7 +151,9 @@ def doctor(
             commands = replace(commands, export=with_settings(ctx, export))
     naming.use(diagnosis.trial.names)
     document = diagnosis_document(diagnosis, commands, restart)
-    record_result(document, errors=diagnosis_failures(diagnosis))
+    record_result(
+        document, errors=diagnosis_failures(diagnosis), findings=diagnosis_finding_counts(diagnosis)
+    )
     if output.json:
         print_json(document)
     else:

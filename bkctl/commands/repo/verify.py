@@ -401,7 +401,7 @@ def _record_outcome(found: list[Verification], document: object) -> None:
 
     `document` is the command's JSON output.
     """
-    from bkctl.ui.reports.verifications import failures
+    from bkctl.ui.reports.verifications import failures, finding_counts
 
     for each in found:
         fields = {"name": each.name, "status": each.status, "files": each.files}
@@ -423,10 +423,8 @@ def _record_outcome(found: list[Verification], document: object) -> None:
         files=sum(each.files for each in found),
         size=sum(each.checked_bytes for each in found),
         errors=(failure for each in found for failure in failures(each)),
-        gauges={
-            "last_run_log_comparisons": sum(each.is_complete for each in compared),
-            "last_run_log_differing_keys": sum(each.differing_keys for each in compared),
-        },
+        gauges={"last_run_log_comparisons": sum(each.is_complete for each in compared)},
+        findings=(counted for each in found for counted in finding_counts(each)),
     )
 
 

@@ -40,16 +40,20 @@ def record_result(
     size: int = 0,
     errors: Iterable[Failure] = (),
     gauges: dict[str, float] | None = None,
+    findings: Iterable[tuple[str, int]] = (),
 ) -> None:
     """Record the running command's result for the user's hooks and the metrics file.
 
     `result` is the command's JSON output, and `name` is the backup that it worked on. `files` and
-    `size` are the number of files and bytes that it processed, and `gauges` its own metrics. A
-    later call replaces the recorded result.
+    `size` are the number of files and bytes that it processed, and `gauges` its own metrics.
+    `findings` are counts by kind, which are added up. A later call replaces the recorded result.
     """
     failures = tuple(errors)[:MAX_REPORTED_FAILURES]
+    totals: dict[str, int] = {}
+    for kind, count in findings:
+        totals[kind] = totals.get(kind, 0) + count
     _CurrentRun.outcome = CommandOutcome(
-        "", "", name, failures, files, size, 0.0, result, gauges or {}
+        "", "", name, failures, files, size, 0.0, result, gauges or {}, totals
     )
 
 
@@ -99,6 +103,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
         seconds,
         recorded.result,
         recorded.gauges,
+        recorded.findings,
     )
 
 

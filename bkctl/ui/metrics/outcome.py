@@ -27,6 +27,7 @@ class CommandOutcome(Struct, frozen=True):
     size     the number of bytes processed
     result   the document that `--json` prints, or None if the command ended before producing it
     gauges   the values of the command's own metrics, by their names without the prefix
+    findings the number of findings of each kind that the command checked
     """
 
     command: str
@@ -38,6 +39,7 @@ class CommandOutcome(Struct, frozen=True):
     seconds: float = 0.0
     result: object = None
     gauges: dict[str, float] = {}
+    findings: dict[str, int] = {}
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the command's outcome as the JSON document that the user's

@@ -27,17 +27,20 @@ TASK_FAMILIES = (
         "Completion time (Unix time) of the last successful run; 0 if there has been none.",
     ),
 )
+FINDINGS = MetricFamily(
+    "last_run_findings",
+    Gauge,
+    "Number of findings of the last run, for each kind that it checked.",
+    ("kind",),
+)
 _OWN_FAMILIES = {
+    "doctor": (FINDINGS,),
     "verify": (
+        FINDINGS,
         MetricFamily(
             "last_run_log_comparisons",
             Gauge,
             "Number of complete comparisons of a log with a later backup or with the stores.",
-        ),
-        MetricFamily(
-            "last_run_log_differing_keys",
-            Gauge,
-            "Number of keys that a point-in-time restore would get wrong, in those comparisons.",
         ),
     ),
 }
@@ -73,5 +76,7 @@ class TaskMetrics(CommandMetrics):
         self._set("last_run_size_bytes", outcome.size)
         for name, value in outcome.gauges.items():
             self._set(name, value)
+        for kind, count in outcome.findings.items():
+            self._metrics[FINDINGS.name].labels(kind).set(count)
         if is_success:
             self._set("last_success_timestamp_seconds", now)

@@ -15,7 +15,12 @@ from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.restarts import print_restart, restart_document
-from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_failures
+from bkctl.ui.reports.row_checks import (
+    row_check_document,
+    row_check_lines,
+    row_failures,
+    row_finding_counts,
+)
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names, format_size
 from bkctl.ui.terminal.keys import describe_ends
@@ -113,6 +118,18 @@ def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
     if trial.rows is not None:
         yield from row_failures(trial.rows)
     yield from (Failure("other", each) for each in trial.check_errors)
+
+
+def diagnosis_finding_counts(diagnosis: Diagnosis) -> Iterator[tuple[str, int]]:
+    """Yield the number of findings of each kind that was checked, for the metrics."""
+    replicas = diagnosis.trial.replicas
+    outvoted = set(() if replicas is None else replicas.damaged_stores.values())
+    for store in diagnosis.stores:
+        messages = [each for each in (*store.damage, *store.repairs) if each not in outvoted]
+        yield "files", len(messages) + bool(store.error and store.is_corrupt)
+    if replicas is not None:
+        yield "replicas", len(replicas.differences)
+    yield from row_finding_counts(diagnosis.trial.rows)
 
 
 def _store_document(store: StoreCheck, diagnosis: Diagnosis) -> dict[str, object]:

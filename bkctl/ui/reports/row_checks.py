@@ -72,6 +72,15 @@ def row_check_document(report: RowReport) -> dict[str, object]:
     }
 
 
+def row_finding_counts(report: RowReport | None) -> Iterator[tuple[str, int]]:
+    """Yield the number of findings of each kind for the metrics, if the check was made."""
+    if report is not None and not report.obstacle:
+        rows = sum(not each.place.index for each in report.undecodable)
+        yield "rows", rows
+        yield "indexes", len(report.mismatches) + len(report.undecodable) - rows
+        yield "counters", len(report.counters)
+
+
 def row_failures(report: RowReport) -> Iterator[Failure]:
     """Yield each finding, for hooks and metrics."""
     return (Failure("other", lines[0]) for lines, _ in _findings(report))

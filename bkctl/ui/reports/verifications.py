@@ -13,7 +13,7 @@ from bkctl.ui.reports.log_comparisons import (
 )
 from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
-from bkctl.ui.reports.row_checks import row_check_document, row_check_lines
+from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_finding_counts
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import describe_key, with_names
 from bkctl.ui.terminal.output import Page
@@ -52,6 +52,18 @@ def failures(found: Verification) -> Iterator[Failure]:
     if found.status == "differs" and found.differences is not None and found.differences.total:
         count = found.differences.total
         yield Failure("other", f"{found.name}: {count:,} keys differ from the store")
+
+
+def finding_counts(found: Verification) -> Iterator[tuple[str, int]]:
+    """Yield the number of findings of each kind that was checked, for the metrics."""
+    if found.damages or not found.errors:
+        yield "files", len(found.damages)
+    if found.differences is not None:
+        yield "store", found.differences.total
+    if found.replicas is not None:
+        yield "replicas", len(found.replicas.differences)
+    yield from (("log", each.differing_keys) for each in found.log_comparisons)
+    yield from row_finding_counts(found.rows)
 
 
 def print_verification(page: Page, found: Verification) -> None:
