@@ -29,7 +29,13 @@ def cluster(release, tmp_path_factory):
 @pytest.fixture(scope="module")
 def tables(tmp_path_factory):
     found = real_tables(tmp_path_factory.mktemp("real"))
-    return [each for each in found if each.database["db_name"]["L"] != "mysql"]
+    return [
+        table
+        for table in found
+        if table.database["db_name"]["L"] != "mysql"
+        # TiDB before 8.5.4 cannot create these.
+        and not any(e["is_global"] and not e["is_unique"] for e in table.info["index_info"])
+    ]
 
 
 def restore(cluster, storage, *options):
