@@ -79,8 +79,8 @@ reads the next 5% each day. Backup metadata, file names and sizes are still chec
 A br log backup is verified with --log URL, or by name if it is in the repository. verify reports
 its time range, and checks its data files at the chosen level. With a repository, it also applies
 the log to a backup, and compares the result with the next backup (the named or the newest one), and
-with the stores of --against. --level size and --subset skip that comparison. Only the comparison
-and --level deep need the key of an encrypted log.
+with the stores of --against. Without --against, --level size and --subset skip the comparison.
+Only the comparison and --level deep need the key of an encrypted log.
 
 With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
 newest backup or --all to one store.
@@ -248,7 +248,7 @@ def verify(
             others = [each for each in chosen if each not in logs]
             run.verify_backups(verifier, spec, others, reached, is_alone=len(chosen) == 1)
             compare = None
-            if (logs or has_log) and level is not Level.SIZE and part is None:
+            if (logs or has_log) and (is_against or (level is not Level.SIZE and part is None)):
                 later = None if every else others if set(names or ()) - {LATEST} else []
                 compare = run.comparer(verifier, spec, later, reached, log_backup, backups.store_id)
             run.verify_backups(verifier, spec, logs, None, compare, is_alone=len(chosen) == 1)
