@@ -46,8 +46,7 @@ class Judge:
         found = ReplayCounts()
 
         def add(table: TableInfo, fault: Fault) -> None:
-            key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-            found.groups[Group(table.id, 0, True)] = Tally({fault: 1}, [Example(key, fault, 0)])
+            found.groups[Group(table.id, 0, True)] = _one_key(_definition_key(table), fault)
 
         for table in self._tables:
             restored = ours.pop(table.id, None)
@@ -61,6 +60,19 @@ class Judge:
             if not table.database.is_system and table.document.get("state") == PUBLIC:
                 self.names.add(table)
                 add(table, Fault.EXTRA)
+        return found
+
+    def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
+        """Find the definitions of a base without meta keys that only the log fails to delete."""
+        found, replayed = ReplayCounts(), self._replayed
+        if replayed.has_meta_keys:
+            return found
+        later = set(map(_definition_key, self._tables))
+        in_base = {_definition_key(each): each.packed for each in replayed.base_tables}
+        for table in replayed.tables:
+            key = _definition_key(table)
+            if key not in later and key in compared and in_base.get(key) == table.packed:
+                found.groups[Group(table.id, 0, True)] = _one_key(key, Fault.EXTRA)
         return found
 
     def findings(self, tallies: dict[Group, Tally], *, explains: bool) -> list[ReplayFinding]:
@@ -117,6 +129,14 @@ class Judge:
             elif evidence := gaps.excluded(group.table_id):
                 cause = Cause.FILTER
         return ReplayFinding(subject, group.table_id, table, index, tally, cause, evidence)
+
+
+def _definition_key(table: TableInfo) -> bytes:
+    return hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
+
+
+def _one_key(key: bytes, fault: Fault) -> Tally:
+    return Tally({fault: 1}, [Example(key, fault, 0)])
 
 
 def _outline(table: TableInfo) -> object:

@@ -160,6 +160,8 @@ class LogComparer:
                 keys -= META_KEYS
                 is_whole = backup.facts.scope.is_unlimited
                 counts = judge.changed_definitions(expected, has_all_tables=is_whole)
+            elif end_ts == later.end_ts:
+                counts = judge.undeleted_definitions(keys)
             require_overlap(keys, replayed.base, f"backup {backup.name}")
             sure = keys & coverage.through.keys
             certainty = replace(
@@ -238,7 +240,7 @@ class LogComparer:
                 hosts = RemoteComparisons(against.remote, stores.sources, indexes)
                 results += VerifyRun(hosts, jobs, False, listener, reads).run()
             judge.note_omitted(keys)
-            counts = ReplayCounts()
+            counts = judge.undeleted_definitions(keys)
             return self._with_results(replayed, None, judge, results, counts), counts
 
     def _bases(self, end_ts: int, name: str | None) -> list[BackupSummary]:
