@@ -35,6 +35,8 @@ def tables(tmp_path_factory):
         if table.database["db_name"]["L"] != "mysql"
         # TiDB before 8.5.4 cannot create these.
         and not any(e["is_global"] and not e["is_unique"] for e in table.info["index_info"])
+        # After different counts, ADMIN CHECK TABLE examines the wrong index of such a table.
+        and not any(e.get("mv_index") for e in table.info["index_info"])
     ]
 
 
