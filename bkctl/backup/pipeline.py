@@ -126,13 +126,41 @@ def take_backup(
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
-    with opened_stores(request, context, partial(_take_backup, request, notes)) as report:
+    compared = _for_comparison(request, context)
+    with opened_stores(compared, context, partial(_take_backup, request, notes)) as report:
         return report
+
+
+def _for_comparison(request: BackupRequest, context: RunContext) -> BackupRequest:
+    """Return the request with the end timestamp of the backup that it resumes, if it compares.
+
+    At a later time, a newer version could hide one that a replica has lost.
+    """
+    if not (request.compares_replicas and request.resume_newest):
+        return request
+
+    def find_end(source: StoreSource) -> int | None:
+        ident = source.stores.ident
+        scope = _with_named_keys(request, source).checked_of(ident.api_version, source.stores.path)
+        subject = build_backup_identity(request, scope, ident.cluster_id, source.store_id)
+        with counted_storage(request.storage, context.listener.storage_used) as storage:
+            start_ts = find_start(request, scope, subject, storage).start_ts
+            unfinished = find_unfinished(storage, subject, start_ts, request.name)
+        return None if unfinished is None else unfinished.facts.end_ts
+
+    plain = structs.replace(request, compares_replicas=False)
+    with opened_stores(plain, context, find_end) as end_ts:
+        if not end_ts:
+            return request
+    scope = structs.replace(request.scope, start_ts=0, end_ts=end_ts)
+    return structs.replace(request, scope=scope, ends_now=False)
 
 
 def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) -> Report:
     context, notify = source.context, source.context.notify
     request = request.for_stores(source.stores).with_replicas(source.request.replicas)
+    if source.request.ends_now:  # A comparison of the replicas moves the end timestamp.
+        request = structs.replace(request, scope=source.request.scope)
     with _open_repository(request, source) as (storage, lock):
         source.refresh()  # The wait for the repository lock can be long.
         requested_scope = _with_named_keys(request, source)

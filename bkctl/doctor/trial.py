@@ -34,7 +34,7 @@ from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.gc_check import check_gc
 from bkctl.source.plan.tidb_safe_point import latest_pairs
-from bkctl.source.replicas.compare import compare_replicas
+from bkctl.source.replicas.compare import after_comparison, compare_replicas
 from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.outcome import (
     Outcome,
@@ -153,6 +153,7 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     trial = Trial(replicas=request.replicas)
     if request.compares_replicas and trial.replicas is None:
         _compare(trial, request, context)
+        request = after_comparison(request)
     request = replace(request, compares_replicas=False)
     request = request.with_replicas(trial.replicas if trial.replicas_differ else None)
     try:

@@ -83,6 +83,10 @@ class GcHold:
         """Whether PD has accepted the safe point for the time range that `begin` was given."""
         return self._is_set
 
+    def protects(self, ts: int) -> bool:
+        """Return whether PD has accepted a safe point at or before `ts`, even by `reserve`."""
+        return (self._is_reserved or self._is_set) and self._point <= ts
+
     def __enter__(self) -> Self:
         return self
 

@@ -144,12 +144,12 @@ def opened_stores(
     handles these events itself.
     """
     if request.compares_replicas and request.replicas is None:
-        from bkctl.source.replicas.compare import compare_replicas
+        from bkctl.source.replicas.compare import after_comparison, compare_replicas
 
         check = compare_replicas(request, context)
         if check.gaps:
             context.notify(check.gaps)
-        request = request.with_replicas(check)
+        request = after_comparison(request.with_replicas(check))
 
     def attempt(is_renewed: bool) -> tuple[_T, contextlib.ExitStack]:
         with contextlib.ExitStack() as stack:

@@ -324,6 +324,7 @@ class BackupOptions(OptionGroup, frozen=True):
             cluster=cluster,
             allow_gaps=self.allow_gaps,
             compares_replicas=self.compare_replicas,
+            ends_now=window.end_ts is None and cluster is None,
         )
 
     def _with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:

@@ -153,7 +153,8 @@ def _open_stores(
     )
     if options.compare_replicas:
         check_comparable((stores.source, *stores.others))
-        stores = replace(stores, compares_replicas=True)
+        ends_now = request.is_now and not request.resume and options.pd is None
+        stores = replace(stores, compares_replicas=True, ends_now=ends_now)
     stores = with_running_cluster(stores, request, options.pd, options.tls.make())
     return open_store_contents(stores, request, executor, stop.is_asked)
 

@@ -48,6 +48,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     - `repairs`: check all files first, and read damaged keys from other replicas.
     - `compares_replicas`: compare the replicas first, and follow the majority where they differ.
     - `replicas`: the result of that comparison, once it is known.
+    - `ends_now`: the end timestamp is merely this machine's time, and may be moved to a later one.
 
     GC:
 
@@ -82,6 +83,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     repairs: bool = False
     compares_replicas: bool = False
     replicas: ReplicaCheck | None = None
+    ends_now: bool = False
     gc_safe_point: int | None = None
     gc_hold: GcHold | None = None
     wait_locks: Timeout | None = None

@@ -15,7 +15,7 @@ import contextlib
 import time
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
     from bkctl.source.model.request import SourceRequest
 
+_Request = TypeVar("_Request", bound="SourceRequest")
 _NOWHERE = StorageSpec("noop")
 # The number of rounds in which a running store's replica may catch up.
 _ATTEMPTS = 3
@@ -60,6 +61,18 @@ def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaChec
             if not renewals.begin(str(e), has_progressed=rounds.left != left):
                 raise LowSpaceError(f"{e}; {STALLED}") from None
     return rounds.result()
+
+
+def after_comparison(request: _Request) -> _Request:
+    """Return the request with the current time as its end timestamp, if that may be moved.
+
+    GC can pass the original one during a long comparison. Whatever is visible at the later time was
+    either compared, or has been written since.
+    """
+    if not request.ends_now:
+        return request
+    end_ts = max(request.scope.end_ts, compose(int(time.time() * 1000)))
+    return replace(request, scope=replace(request.scope, end_ts=end_ts))
 
 
 class _Rounds:
@@ -183,11 +196,10 @@ def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int
     end_ts = request.scope.end_ts
     if request.scope.is_raw:  # Compaction has dropped the pairs that were expired by the snapshot.
         return max(end_ts, compose(int(time.time() * 1000)))
-    if request.gc_hold is not None and request.gc_hold.is_set:
-        return end_ts
     point = stored_safe_point(stores)
+    is_held = request.gc_hold is not None and request.gc_hold.protects(end_ts)
     is_live = any(source.is_live for source in stores.sources)
-    if point is None and (is_live or request.gc_safe_point is None):
+    if point is None and not is_held and (is_live or request.gc_safe_point is None):
         point = compose(int(started_at * 1000))
     return max(end_ts, point or 0, request.gc_safe_point or 0)
 
