@@ -22,7 +22,7 @@ from bkctl.tidb.row.datum_reader import DatumReader
 from bkctl.tidb.row.decode import StoredRows
 from bkctl.tidb.row.handles import Handles
 from bkctl.tidb.row.index_entries import IndexEntries
-from bkctl.tidb.schema.table_info import PRIMARY, Column, Table
+from bkctl.tidb.schema.table_info import Column, Table
 from bkctl.tidb.tablecodec import INDEX_SIZE, RECORD_SIZE
 from bkctl.tidb.values.decode_column import TEXTS, decode_integers, signed, unsigned
 from bkctl.tidb.values.table_decoder import ColumnCells, TableRows
@@ -60,7 +60,7 @@ class Rows:
                 cells = self._of(column)
                 values = _with_slack(hashing.prefixes(column, cells.values, part.length))
                 hashes = hashing.value_hashes(column, values)
-                if _compares_spaces(self._table, column, part.length):
+                if _compares_spaces(column, part.length):
                     hashes += hashing.trailing_spaces(values).view(np.uint64) * _ODD
                 state = _extended(state, hashes, cells.is_null)
         return state
@@ -145,7 +145,7 @@ class Entries:
             if len(own) and not (has_counts and column.type.kind in TEXTS):
                 # Queries read the copy in the value, and search by the one in the key.
                 hashes[own] += (hashing.value_hashes(column, restored) - hashes[own]) * _OTHER_ODD
-            if _compares_spaces(self._table, column, length):
+            if _compares_spaces(column, length):
                 spaces = hashing.trailing_spaces(in_key).view(np.uint64)
                 if len(own):
                     spaces[own] += (
@@ -176,10 +176,10 @@ def _has_space_counts(table: Table) -> bool:
     return table.is_common_handle and table.common_handle_version == 1
 
 
-def _compares_spaces(table: Table, column: Column, length: int) -> bool:
-    # For a column of the primary key, the number can be that of a longer prefix.
-    is_other_prefix = length >= 0 and _has_space_counts(table) and column.has(PRIMARY)
-    return hashing.keeps_spaces(column) and not is_other_prefix
+def _compares_spaces(column: Column, length: int) -> bool:
+    # Queries never read a prefix's spaces, and entries need not have them: MODIFY COLUMN turns TEXT
+    # into VARCHAR without rewriting its entries, and a primary key can have a longer prefix.
+    return hashing.keeps_spaces(column) and length < 0
 
 
 def _targets(ids: ByteStrings, at: int, handles: ByteStrings) -> U64:
