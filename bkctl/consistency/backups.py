@@ -32,7 +32,7 @@ def check_chain(
 ) -> RowReport:
     """Check the chain that `reader` reads from the repository `spec`.
 
-    Raise DamagedBackupError if its schemas are corrupt, StorageError and CancelledError.
+    Raise CorruptionError if its schemas are corrupt, StorageError and CancelledError.
     """
     meta = reader.newest[1]
     if meta.is_raw_kv or meta.api_version != API_V1:

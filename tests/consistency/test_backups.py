@@ -10,6 +10,7 @@ from bkctl.tidb.tablecodec import TablePart
 from tests.support.br.archives import BrArchive, schema
 from tests.support.console import bkctl
 from tests.support.handmade_backups import put
+from tests.support.row_faults import RealTable, write_archive
 from tests.support.soak import rounds
 from tests.tidb import made
 
@@ -99,3 +100,30 @@ def test_an_undecodable_row_is_reported_without_names_if_redacted(tmp_path):
     assert done.code == 5
     assert "does not decode" in done.stdout
     assert "orders" not in done.stdout + done.stderr
+
+
+def test_a_prefix_index_keeps_the_entries_of_a_former_text_column(tmp_path):
+    """TiDB changes TINYTEXT to VARCHAR in place. Only the latter's entries have restored data."""
+    table = definition() | {"cols": [made.column(1, "a")], "auto_inc_id": 2}
+    table["index_info"][0]["idx_cols"][0]["length"] = 4
+    entry = made.index_key(TABLE, 1, b"\1" + made.eb(b"new") + b"\3" + made.number(1))
+    for text, code in ((b"new york", 0), (b"news", 5)):
+        pairs = {row_key(1): made.row_v2({1: text}), entry: b"0"}
+        real = RealTable(json.loads(schema("shop").db), table, pairs)
+        write_archive(folder := tmp_path / str(code), real, pairs)
+        done = bkctl("verify", "--storage", folder, "--level", "rows", "--jobs", 1)
+        assert done.code == code, done.stdout + done.stderr
+
+
+def test_a_corrupt_schema_does_not_end_the_run(tmp_path):
+    for name, database in (("a", b"{"), ("b", schema("shop").db)):
+        archive = BrArchive(tmp_path / name, start_version=0, end_version=100)
+        archive.meta.is_txn_kv = True
+        archive.add("write", [put(made.meta_key(b"DBs", b"DB:2"), 50, database)], (b"", b""))
+        archive.publish()
+    done = bkctl("verify", "--storage", tmp_path, "--all", "--level", "rows", "--json")
+    assert [(each["name"], each["status"]) for each in done.document] == [
+        ("a", "failed"),
+        ("b", "ok"),
+    ]
+    assert done.code == 1

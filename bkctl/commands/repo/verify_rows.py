@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.consistency.backups import check_chain
-from bkctl.errors import DamagedBackupError, StorageError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
@@ -37,6 +37,6 @@ def with_row_check(
             reader = open_chain(storage, found.name, cipher=cipher)
             context = RunContext(executor, listener, lambda: False)
             report = check_chain(spec, reader, context, jobs, work_dir)
-    except (DamagedBackupError, StorageError, UsageError) as e:
+    except (CorruptionError, StorageError, UsageError) as e:
         return replace(found, errors=(f"cannot check the rows: {e}",))
     return replace(found, rows=report, errors=report.errors)
