@@ -167,3 +167,31 @@ def test_commits_after_the_recovery_point_are_undecided(own_chain: Path, tmp_pat
         path.write_text(json.dumps(report))
         code, found = verify(own_chain, "--log", folder)
         assert (code, found["log_comparisons"][0]["undecided_keys"]) == expected
+
+
+@pytest.mark.parametrize("is_in_base", [False, True])
+def test_a_table_that_the_filter_of_br_excludes(tmp_path: Path, is_in_base: bool) -> None:
+    for name, end_ts in (("base", 100), ("later", 200)):
+        archive, part = BrArchive(tmp_path / "repo" / name, end_version=end_ts), TablePart(5)
+        system = schema("__TiDB_BR_Temporary_mysql")
+        system.db = json.dumps(json.loads(system.db) | {"id": 1}).encode()
+        archive.meta.schemas.extend([system, schema("shop", "orders", 5)])
+        if is_in_base and name == "base":
+            archive.meta.schemas.append(schema("shop", "scratch", 7))
+        archive.add("write", [put(row_key(5, 1), 50, b"a")], (part.prefix, part.end))
+        archive.publish()
+    log = LogWriter(tmp_path / "log", 90)
+    log.meta(b"DB:2", b"Table:7", table_info("scratch", 7), 150)
+    code, found = verify(tmp_path / "repo", "--log", log.finish(200))
+    expected = (5, {}) if is_in_base else (0, {"in_neither_backup": ["shop.scratch"]})
+    assert (code, found["log_comparisons"][0]["handled"]) == expected
+
+
+def test_the_reason_for_refusing_a_base_is_shown(own_chain: Path, tmp_path: Path) -> None:
+    log = log_of_chain(own_chain, tmp_path / "log").finish(END_TS)
+    path = own_chain / "full/report.json"
+    report = json.loads(path.read_text())
+    report["covered"] = [each | {"through": MID_TS - 1} for each in report["covered"]]
+    path.write_text(json.dumps(report))
+    code, found = verify(own_chain, "--log", log)
+    assert (code, "but the log covers only" in found["notices"][-1]) == (0, True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from bkctl.maintain.compare.replay_differences import Example, Fault, Group, ReplayCounts, Tally
 from bkctl.maintain.compare.replay_plan import Replayed
 from bkctl.maintain.compare.replay_report import Cause, Handled, ReplayFinding, Subject
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.tidb.schema.meta_reader import TableInfo, objects_in
+from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 from bkctl.tidb.schema.table_info_header import PUBLIC
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.tidb.tablecodec import TablePart, hash_range
@@ -56,10 +58,16 @@ class Judge:
                 add(table, Fault.MISSING)
             elif _outline(restored) != _outline(table):
                 add(table, Fault.WRONG)
+        in_base = {each.id for each in self._replayed.base_tables}
         for table in ours.values() if has_all_tables else ():
-            if not table.database.is_system and table.document.get("state") == PUBLIC:
+            if table.database.is_system or _document(table).get("state") != PUBLIC:
+                continue
+            if table.id in in_base or self._replayed.has_meta_keys:
                 self.names.add(table)
                 add(table, Fault.EXTRA)
+            else:
+                # br does not record its --filter, which may exclude the table from both backups.
+                self._note(Handled.IN_NEITHER, table.full_name)
         return found
 
     def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
@@ -139,12 +147,17 @@ def _one_key(key: bytes, fault: Fault) -> Tally:
     return Tally({fault: 1}, [Example(key, fault, 0)])
 
 
+def _document(table: TableInfo) -> Document:
+    """Parse a definition without keeping it, because there can be 100,000s."""
+    return replace(table).document
+
+
 def _outline(table: TableInfo) -> object:
     """Return the parts of a definition that every version of br copies unchanged."""
     columns = [
         [column.get(each) for each in _COLUMN_FIELDS]
         + [kind.get(each) for each in _TYPE_FIELDS if isinstance(kind := column.get("type"), dict)]
-        for column in objects_in(table.document, "cols")
+        for column in objects_in(_document(table), "cols")
         if column.get("state") == PUBLIC
     ]
     return table.full_name, table.partitions, table.indexes, columns

@@ -52,6 +52,7 @@ class Handled(str, Enum):
     UNUSED_INDEX = "unused_index"
     DROPPED = "dropped_table"
     NOT_IN_BASE = "not_in_base"
+    IN_NEITHER = "in_neither_backup"
 
 
 class LogComparison(Struct, frozen=True):

@@ -262,10 +262,10 @@ class LogComparer:
             with contextlib.closing(replayed):
                 yield replayed
             return
+        if problems:
+            raise UsageError(problems[0])
         raise _NoPairError(
-            problems[0]
-            if problems
-            else f"no backup of its cluster ends between its start and {format_ts(end_ts)}"
+            f"no backup of its cluster ends between its start and {format_ts(end_ts)}"
         )
 
     def _spec(self, replayed: Replayed, later: tuple[str, ...]) -> ReplaySpec:

@@ -30,6 +30,7 @@ _HANDLED = {
     Handled.UNUSED_INDEX: "tables in which only a dropped or unfinished index differs",
     Handled.DROPPED: "dropped or truncated, so their old keys were not compared",
     Handled.NOT_IN_BASE: "not compared, because the base does not have them",
+    Handled.IN_NEITHER: "in neither backup, so br's --filter excludes them or their DROP is lost",
 }
 _REMEDIES = {
     Cause.FILTER: "start a log backup task without --filter, and then take a backup",
