@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -29,6 +30,7 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.source.replicas.messages import Chunk, Detail, KeyState, ReplicaSummary
 
 if TYPE_CHECKING:
+    from bkctl.mvcc.entries.entry_batch import EntrySegment
     from bkctl.regions.plan import BackupRange
     from bkctl.source.worker.messages import BackupTask
     from bkctl.store.db.database import Database
@@ -93,11 +95,12 @@ def summarize_replica(
 
     In chunks and key lists, a version whose value is missing counts as absent.
     """
-    batches = _counted(_batches(task, detail, brange, database), advance)
+    lost: list[bytes] = []
+    batches = _counted(_batches(task, detail, brange, database, lost), advance)
     locks = _locks(task, brange, database)
     suffix = 0 if brange.is_raw else TS_SIZE
     if detail is Detail.KEYS:
-        return ReplicaSummary(brange.view, keys=_key_states(batches, locks, suffix))
+        return ReplicaSummary(brange.view, keys=_key_states(batches, lost, locks, suffix))
     digests, hasher = [_Digest(brange.data_start_key)], KeySum()
     for batch in batches:
         start = 0
@@ -123,8 +126,9 @@ def _counted(batches: Iterator[_Batch], advance: Callable[[int, int], None]) -> 
 
 
 def _batches(
-    task: BackupTask, detail: Detail, brange: BackupRange, database: Database
+    task: BackupTask, detail: Detail, brange: BackupRange, database: Database, lost: list[bytes]
 ) -> Iterator[_Batch]:
+    """Yield the visible versions; for a key list, add those without a value to `lost`."""
     lower, upper = brange.data_start_key, brange.data_end_key
     if task.is_raw:
         raw = RawScanner(database, task.family, lower, upper, task.raw_layout)
@@ -134,11 +138,20 @@ def _batches(
     deletes_after = 0 if detail is Detail.KEYS else None
     scanner = EntryScanner(database, lower, upper, 0, task.end_ts, deletes_after)
     if detail is not Detail.RANGE:
-        scanner.sieve = ValueSieve(database, upper, 1)
+        sieve = ValueSieve(database, upper, 1)
+        scanner.sieve = partial(_noting_losses, sieve, lost) if detail is Detail.KEYS else sieve
     while (entries := scanner.scan_entries(_BATCH_BYTES)) is not None:
         for segment in entries.segments:
             for part, values in scanner.long_values.of(segment):
                 yield _Batch(part.keys, part.short_values, part.is_long, values, part.values)
+
+
+def _noting_losses(
+    sieve: ValueSieve, lost: list[bytes], segment: EntrySegment
+) -> EntrySegment | None:
+    if (kept := sieve(segment)) is not segment:
+        lost += set(segment.keys.tolist()).difference(() if kept is None else kept.keys.tolist())
+    return kept
 
 
 def _locks(
@@ -158,7 +171,7 @@ def _lock_checksum(lock: Lock) -> int:
 
 
 def _key_states(
-    batches: Iterator[_Batch], locks: Iterator[tuple[bytes, Lock]], suffix: int
+    batches: Iterator[_Batch], lost: list[bytes], locks: Iterator[tuple[bytes, Lock]], suffix: int
 ) -> list[KeyState]:
     found: dict[bytes, KeyState] = {}
     for batch in batches:
@@ -173,6 +186,8 @@ def _key_states(
             else:
                 checksum = xxh3_64_intdigest(next(long_values) if is_long else value)
                 found[own] = KeyState(own, ts, checksum, newest_ts=ts)
+    for key in lost:
+        found[key[:-TS_SIZE]] = KeyState(key[:-TS_SIZE], lost_ts=decode_ts(key[-TS_SIZE:]))
     for key, lock in locks:
         state = found.get(key, KeyState(key))
         found[key] = replace(

@@ -27,6 +27,7 @@ class KeyState(Struct, frozen=True, array_like=True, gc=False):
 
     `commit_ts` and `checksum` are those of the visible version, if there is one. `newest_ts` also
     takes account of a delete, which GC removes at a different time on each store, and of the lock.
+    `lost_ts` is the commit timestamp of a version that counts as absent because its value is lost.
     """
 
     key: bytes
@@ -35,6 +36,7 @@ class KeyState(Struct, frozen=True, array_like=True, gc=False):
     lock_ts: int = 0
     lock_checksum: int = 0
     newest_ts: int = 0
+    lost_ts: int = 0
 
     @property
     def shown(self) -> tuple[int | None, int, int, int]:

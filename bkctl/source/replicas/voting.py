@@ -134,6 +134,9 @@ def _majority(states: Mapping[int, KeyState], level: Sequence[int]) -> frozenset
 
     A replica at another Raft index has a vote only for the newest record among `level`. If it has
     an older one, it may merely not have received the write that another replica has lost.
+
+    A replica that has a write record without its value is known to be damaged, so it never belongs
+    to the majority. Its vote goes to the replicas that have that version.
     """
     newest = max(states[view].newest_ts for view in level)
     known = {states[view].shown for view in level}
@@ -142,7 +145,9 @@ def _majority(states: Mapping[int, KeyState], level: Sequence[int]) -> frozenset
         for view, state in states.items()
         if view in level or (0 < newest == state.newest_ts and state.shown in known)
     }
-    winner, votes = Counter(voters.values()).most_common(1)[0]
-    if votes * 2 <= len(voters):
-        return frozenset()
-    return frozenset(view for view, shown in voters.items() if shown == winner)
+    intact = {view: shown for view, shown in voters.items() if not states[view].lost_ts}
+    votes = Counter(intact.values())
+    for view in voters.keys() - intact.keys():
+        same = {intact[n] for n in intact if states[n].commit_ts == states[view].lost_ts}
+        votes.update(same if len(same) == 1 else ())
+    return frozenset(view for view, shown in intact.items() if votes[shown] * 2 > len(voters))

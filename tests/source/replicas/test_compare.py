@@ -97,6 +97,27 @@ def test_a_missing_value_is_found_on_a_store_that_a_backup_does_not_read(tmp_pat
     assert "1 key differs" in str(done.document["notes"])
 
 
+@pytest.mark.parametrize("second", [("default", 29), ("write", 30)])
+def test_replicas_without_a_value_do_not_outvote_the_one_that_has_it(tmp_path, second):
+    def change(store_id, records):
+        losing(1, key=row(101, 50), ts=29, family="default")(store_id, records)
+        losing(2, key=row(101, 50), ts=second[1], family=second[0])(store_id, records)
+
+    done = backup(make_cluster(tmp_path, HISTORY, change), tmp_path, "x", "--compare-replicas")
+    assert (done.code, "stores 1 and 2 differ from store 3" in done.stderr) == (0, True)
+    assert dict(pairs_of(tmp_path / "repo", "x")) == ROWS
+
+
+def test_an_older_version_does_not_replace_one_whose_value_is_lost(tmp_path):
+    def change(store_id, records):
+        losing(1, 2, key=row(101, 50), ts=29, family="default")(store_id, records)
+        losing(3, key=row(101, 50), ts=30)(store_id, records)
+
+    stores = make_cluster(tmp_path, [(row(101, 50), 20, value_of(b"old")), *HISTORY], change)
+    done = backup(stores, tmp_path, "x", "--compare-replicas")
+    assert (done.code, "no majority agrees" in done.stderr) == (3, True)
+
+
 def test_a_lost_lock_is_a_difference(tmp_path):
     def change(store_id, records):
         if store_id != 2:
