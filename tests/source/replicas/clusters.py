@@ -46,6 +46,7 @@ def records_of(key: bytes, ts: int, value: bytes | None) -> Records:
 def schemas() -> list[Version]:
     """Return TiDB's meta keys and system rows, with the TABLES in the database `shop`."""
     tidb = made.MadeTidb(mock.Mock(), 0, first_id=200)
+    tidb.count("mysql", "TID", 20, 1000)
     tidb.create_database("shop", 3)
     for table_id, name in TABLES.items():
         columns = {"cols": [made.column(1, "a")], "pk_is_handle": False}

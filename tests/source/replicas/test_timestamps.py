@@ -32,8 +32,8 @@ def test_gc_may_pass_the_start_time_during_the_comparison(tmp_path, monkeypatch)
     assert backup(stores, tmp_path, "plain").code == 2
     later = SimpleNamespace(time=lambda: time.time() + 2 * _HOUR, monotonic=time.monotonic)
     monkeypatch.setattr(compare, "time", later)
-    _, found = doctor(stores)
-    assert (found["expected_exit_code"], "--skip-damaged" in found["arguments"]) == (0, False)
+    code, found = doctor(stores)
+    assert (code, "--skip-damaged" in found["arguments"]) == (0, False)
     done = backup(stores, tmp_path, "x", "--compare-replicas")
     assert done.code == 0, done.stderr
     options = "--to", tmp_path / "out", "--filter", "shop.orders", "--jobs", 1
