@@ -114,12 +114,14 @@ class ReplicaCheck(Struct, frozen=True):
         differ = "1 key differs" if keys == 1 else f"{keys:,} keys differ"
         verdict = differ if self.differences else "they agree"
         note = f"the replicas of {self.regions:,} Regions were compared, and {verdict}"
+        if not self.regions:
+            note = "no replicas were compared, because these stores have only one of each Region"
         return (note, self.gaps) if self.gaps else (note,)
 
-    def doubts(self, store_id: int) -> Iterator[UncoveredKeys]:
-        """Yield the key ranges in which a store's replica cannot be trusted."""
+    def doubts(self, store_id: int, held: KeySet) -> Iterator[UncoveredKeys]:
+        """Yield the key ranges in which a store with replicas of `held` cannot be trusted."""
         for each in self.differences:
-            if store_id in each.differing or not each.is_decided:
+            if store_id in each.differing or (not each.is_decided and held.meets(each.keys)):
                 yield UncoveredKeys(each.keys, each.region_id, str(each))
 
     def last_resort(self, store_id: int) -> KeySet:

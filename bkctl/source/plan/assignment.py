@@ -31,6 +31,7 @@ from bkctl.source.plan.store_losses import StoreDamage, find_damage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.replica_choice import Choice
     from bkctl.cluster.salvaged_stores import SalvagedStores
@@ -109,14 +110,6 @@ def _keys_of(ranges: Iterable[UncoveredKeys]) -> KeySet:
     return KeySet.of(each.keys for each in ranges)
 
 
-def _with_doubts(damage: StoreDamage, store_id: int, replicas: ReplicaCheck) -> StoreDamage:
-    return replace(
-        damage,
-        uncertain=disjoint_lost_keys((*damage.uncertain, *replicas.doubts(store_id)), ALL_KEYS),
-        incomplete=damage.incomplete | replicas.last_resort(store_id),
-    )
-
-
 class _Replica(Struct, frozen=True):
     """A replica with data, its raw user keys, and the index of its store."""
 
@@ -148,9 +141,9 @@ class _Assigner:
         self._stores, self._scope, self._is_cancelled = stores, scope, is_cancelled
         found = stores.inspect(partial(find_damage, scope), is_cancelled)
         damage = [each.prefixed(start) for each, start in zip(found, stores.prefixes, strict=True)]
-        if replicas is not None:
-            ids = (source.ident.store_id for source in stores.sources)
-            damage = [_with_doubts(own, n, replicas) for own, n in zip(damage, ids, strict=True)]
+        if replicas is not None and replicas.differences:
+            pairs = zip(damage, stores.sources, strict=True)
+            damage = [self._with_doubts(own, source, replicas) for own, source in pairs]
         self._findings = [
             StoreFindings(path, source.ident, "", own.lost, own.uncertain, own.repairs, own.faults)
             for path, source, own in zip(stores.paths, stores.sources, damage, strict=True)
@@ -176,6 +169,18 @@ class _Assigner:
         self._uncertain: list[UncoveredKeys] = []
         self._absent = [each.error for each in stores.left_out]
         self._absent += (each[-1] for each in self._doubts[stores.elected :])
+
+    def _with_doubts(
+        self, damage: StoreDamage, source: OpenStore, replicas: ReplicaCheck
+    ) -> StoreDamage:
+        store_id = source.ident.store_id
+        spans = (self._span(status) for status in source.replica_statuses if status.has_data)
+        doubts = replicas.doubts(store_id, KeySet.of(keys for e in spans for keys in e.ranges))
+        return replace(
+            damage,
+            uncertain=disjoint_lost_keys((*damage.uncertain, *doubts), ALL_KEYS),
+            incomplete=damage.incomplete | replicas.last_resort(store_id),
+        )
 
     def assign(self) -> Assignment:
         stores = self._stores

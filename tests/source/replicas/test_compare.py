@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.source.model.replica_check import Difference, ReplicaCheck
 from tests.source.replicas.clusters import (
     DROPPED,
     data_key,
@@ -205,6 +207,13 @@ def test_rawkv_replicas_are_compared(tmp_path):
     found = bkctl("scan", "--storage", tmp_path / "repo", "--json")
     assert "32" in found.stdout
     assert "33" not in found.stdout
+
+
+def test_a_store_without_the_region_is_not_in_doubt_for_lack_of_a_majority():
+    keys = KeyRange(b"a", b"b")
+    check = ReplicaCheck(1, differences=(Difference(2, keys, 1, (1, 2), ()),))
+    assert [each.keys for each in check.doubts(3, ALL_KEYS)] == [keys]
+    assert not list(check.doubts(4, KeySet((KeyRange(b"b", b""),))))
 
 
 def test_one_store_has_nothing_to_be_compared_with(tmp_path):
