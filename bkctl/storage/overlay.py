@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 from bkctl.storage.base import ObjectInfo, RandomReader, Storage
-from bkctl.storage.local import LocalStorage
 from bkctl.storage.wrapping import WrappedStorage
 
 
 class OverlayStorage(WrappedStorage):
-    """A view for reading, in which `folder` appears under its base name.
+    """A view for reading, in which the directory `name` is that of `holder`.
 
-    A listing of the root omits the objects in `folder`. The root can be a backup itself, and they
+    A listing of the root omits the objects in it. The root can be a backup itself, and they
     are not part of that backup.
     """
 
-    def __init__(self, inner: Storage, folder: Path) -> None:
+    def __init__(self, inner: Storage, holder: Storage, name: str) -> None:
         super().__init__(inner)
-        self._name, self._local = folder.name, LocalStorage(folder.parent)
+        self._name, self._local = name, holder
 
     def _holder(self, name: str) -> Storage:
         return self._local if name.partition("/")[0] == self._name else self._inner

@@ -32,8 +32,9 @@ class StorageSpec(Struct, frozen=True):
       rate_limit   the limit on bytes written per second, if any
       meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
       overlay      a local directory that readers see as one more directory of the storage
+      overlay_holder  the parent directory of `overlay`, if it is on another machine
 
-    `rate_limit`, `meta_cipher` and `overlay` do not come from the URL; the caller sets them with
+    `rate_limit`, `meta_cipher` and the overlay do not come from the URL; the caller sets them with
     msgspec.structs.replace. str() and repr() mask secret values.
     """
 
@@ -46,6 +47,7 @@ class StorageSpec(Struct, frozen=True):
     passed_over: tuple[str, ...] = ()
     meta_cipher: Cipher | None = None
     overlay: str = ""
+    overlay_holder: StorageSpec | None = None
 
     @property
     def display(self) -> str:

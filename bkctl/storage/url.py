@@ -152,7 +152,9 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
             storage.on_retry = metrics.count_retry
         storage = MetricsStorage(storage, metrics)
     if spec.overlay:
-        storage = OverlayStorage(storage, Path(spec.overlay))
+        folder = Path(spec.overlay)
+        holder = _open(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
+        storage = OverlayStorage(storage, holder, folder.name)
     storage.meta_cipher = spec.meta_cipher
     return storage
 

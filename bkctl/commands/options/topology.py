@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +16,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
+    from bkctl.source.dask.host_pool import HostPool
     from bkctl.source.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.source.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
@@ -231,3 +232,15 @@ def remote_workers(
     return topology_executor(
         cluster, lambda message: log.warning("store_down", message), storage, required_modules
     )
+
+
+@contextmanager
+def host_workers(
+    cluster: RemoteCluster, storage: StorageSpec, required_modules: Sequence[str] = ()
+) -> Iterator[HostPool]:
+    """Do as `remote_workers` does, for work on the backups in `storage`, which opens no store."""
+    with (
+        remote_workers(cluster, storage, required_modules) as executor,
+        executor.without_stores(cluster.work_dir) as pool,
+    ):
+        yield pool

@@ -62,13 +62,14 @@ class ClusterStore(Struct, frozen=True):
 
     If several entries match a Dask worker, the last one is used. A store whose ID is not known in
     advance has a `name` for messages; its `id` is then only a number that tells the stores apart.
-    `host` is its machine, if that is known.
+    `host` is its machine, and `address` is how PD knows it, if these are known.
     """
 
     id: int
     places: tuple[Place, ...]
     name: str = ""
     host: str = ""
+    address: str = ""
 
     @property
     def label(self) -> str:

@@ -9,25 +9,20 @@ take their own snapshot and apply the same decisions. All must reach the same st
 from __future__ import annotations
 
 import contextlib
-import queue
-import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.salvaged_stores import LeftOut, salvage_stores
 from bkctl.cluster.stores import Stores
 from bkctl.errors import SourceError, WorkerDiedError
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
+from bkctl.process.pool import Again, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.repository.backupmeta.names import MAX_WRITER
 from bkctl.source.dask.cluster_file import ClusterStore
 from bkctl.source.dask.locks import Decisions, decide_locks
 from bkctl.source.dask.open_stores import (
@@ -41,6 +36,7 @@ from bkctl.source.dask.open_stores import (
 from bkctl.source.dask.remote import RemoteAgent, RemoteLockWatch, RemoteSource
 from bkctl.source.dask.salvage import RemoteSalvagedStores, RemoteSalvager
 from bkctl.source.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
+from bkctl.source.dask.sent_jobs import SentJobs, adapted
 from bkctl.source.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
@@ -57,14 +53,6 @@ _ATTEMPTS = 3
 _STOPPING_SECONDS = 15.0
 _STEP_SECONDS = 0.5
 _OR_EXCLUDE = "to go on without this store, which may be intact, use --exclude-host"
-
-
-class _Sent(Struct, eq=False):
-    """An unfinished batch of key ranges, with the remote process and Dask future that run it."""
-
-    job: RangeJob | StoreJob
-    agent: RemoteAgent
-    future: Any
 
 
 class DaskExecutor:
@@ -91,12 +79,7 @@ class DaskExecutor:
         self._unopened: dict[int, StoreFailedError] = {}
         self._added_files: dict[Path, bytes] = {}
         self._shared_files: dict[Path, bytes] = {}
-        # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
-        self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
-        self._topic = scheduler.subscribe(self._inbox.put)
-        self._sent: dict[int, _Sent] = {}
-        self._tokens = self._processes = 0
-        self._writers: set[int] = set()
+        self._sent = SentJobs(scheduler)
         self._stopped_at: float | None = None
         self._rate_share = 1
 
@@ -151,11 +134,8 @@ class DaskExecutor:
     def room_in(self, view: int) -> int:
         own = self._readers[view]
         slots = max(1, sum(agent.slots for agent in own.agents))
-        taken = sum(map(self._running_jobs, own.agents))
+        taken = sum(map(self._sent.running_on, own.agents))
         return max(0, slots - taken - len(own.waiting))
-
-    def _running_jobs(self, agent: RemoteAgent) -> int:
-        return sum(sent.agent is agent for sent in self._sent.values())
 
     def staff(self, parts: int) -> int:
         """Start store-reading processes on further Dask workers, in the background.
@@ -192,11 +172,8 @@ class DaskExecutor:
         while True:
             self._update_workers(events)
             left = _STEP_SECONDS if until is None else until - time.monotonic()
-            with contextlib.suppress(queue.Empty):
-                pause = 0.0 if events else max(0.0, min(_STEP_SECONDS, left))
-                self._take(*self._inbox.get(timeout=pause), events)
-                while True:
-                    self._take(*self._inbox.get_nowait(), events)
+            pause = 0.0 if events else max(0.0, min(_STEP_SECONDS, left))
+            self._sent.receive(pause, events, partial(self._lose_agent, events=events))
             for own in self._readers:
                 self._dispatch(own)
             if events or not self.busy or (until is not None and time.monotonic() >= until):
@@ -345,58 +322,17 @@ class DaskExecutor:
 
     def _dispatch(self, own: Readers) -> None:
         while own.waiting and self._stopped_at is None:
-            free = [agent for agent in own.agents if self._running_jobs(agent) < agent.slots]
+            running = self._sent.running_on
+            free = [agent for agent in own.agents if running(agent) < agent.slots]
             if not free:
                 return
-            agent = min(free, key=lambda each: self._running_jobs(each) / each.slots)
-            self._send(own.waiting.popleft(), agent)
+            self._send(own.waiting.popleft(), min(free, key=lambda a: running(a) / a.slots))
 
     def _send(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> None:
-        self._tokens += 1
-        token = self._tokens
-        future = agent.run(self._adapted(job, agent), self._topic, token)
-        self._sent[token] = _Sent(job, agent, future)
-        future.add_done_callback(lambda _: self._inbox.put((token, [])))
-
-    def _adapted(self, job: RangeJob | StoreJob, agent: RemoteAgent) -> RangeJob | StoreJob:
-        """Return a job with the storage, rate limit and resolved locks that apply to one agent."""
-        if isinstance(job, StoreJob):
-            storages = {
-                name: self._storage_for(agent, value, None)
-                for name, value in asdict(job.job).items()
-                if isinstance(value, StorageSpec)
-            }
-            return replace(job, job=replace(job.job, **storages))
-        storage = self._storage_for(agent, job.task.storage, job.task.staging)
-        if storage.rate_limit is not None:
-            rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)
-            limit = replace(storage.rate_limit, bytes_per_second=rate)
-            storage = replace(storage, rate_limit=limit)
-        # Each agent generates its own staging key, so that the key never leaves its machine.
-        task = replace(job.task, storage=storage, writer=agent.writer, staging_cipher=None)
-        decided = self._decided_in(brange for _, brange in job.ranges)
-        return replace(job, task=task, decided=decided)
-
-    def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
-        """Handle the progress events that a remote machine sent for one backup job.
-
-        `token` identifies the job. The `job_events` are appended to the output list `events`. An
-        empty `job_events` signals that Dask has ended the job's task. A job that is still
-        unfinished at that point is reported as lost.
-        """
-        sent = self._sent.get(token)
-        if sent is None:
-            return
-        if not job_events:  # a job that ends normally reports that before its task ends
-            self._lose(token, f"Dask worker {sent.agent.worker} lost its task", events)
-        for event in job_events:
-            if isinstance(event, JobLost) and event.again is Again.ALL:
-                self._lose_agent(sent.agent, event.reason, events)
-                return
-            if not isinstance(event, Emitted):
-                self._sent.pop(token).future.release()
-            worker = sent.agent.first_worker + event.worker
-            events.append(replace(event, worker=worker, job=sent.job))
+        own = adapted(job, agent, self._storage_for, self._rate_share)
+        if isinstance(own, RangeJob):
+            own = replace(own, decided=self._decided_in(brange for _, brange in own.ranges))
+        self._sent.send(job, agent, own)
 
     # Losing and gaining workers.
 
@@ -411,7 +347,7 @@ class DaskExecutor:
             )
         now, present = time.monotonic(), self._scheduler.present
         if self._stopped_at is not None and now - self._stopped_at > _STOPPING_SECONDS:
-            self._sent.clear()
+            self._sent.abandon()
         for own in self._readers:
             own.tried &= present
             for agent in [each for each in own.agents if each.worker.address not in present]:
@@ -449,14 +385,7 @@ class DaskExecutor:
                 own.tried.discard(agent.worker.address)
                 if not own.agents:
                     own.without_agent_since = time.monotonic()
-        agent.release()
-        for token in [token for token, sent in self._sent.items() if sent.agent is agent]:
-            self._lose(token, why, events)
-
-    def _lose(self, token: int, why: str, events: list[PoolEvent]) -> None:
-        sent = self._sent.pop(token)
-        sent.future.cancel()
-        events.append(JobLost(sent.agent.first_worker, sent.job, why, Again.ALL))
+        self._sent.lose(agent, why, events)
 
     def _start_extra_agents(self, own: Readers) -> None:
         """Start a reader process for one store on each untried Dask worker that can access the
@@ -487,13 +416,7 @@ class DaskExecutor:
             own.agents.append(agent)
         own.tried.add(agent.worker.address)
         own.without_agent_since = None
-        agent.first_worker = self._processes
-        self._processes += agent.slots
-        # Used in file names: unique among agents, and unlikely to repeat in another run.
-        while (number := 1 + secrets.randbelow(MAX_WRITER)) in self._writers:
-            pass
-        self._writers.add(number)
-        agent.writer = number
+        self._sent.number(agent)
         for path, content in (self._shared_files | self._added_files).items():
             self._send_file(agent, path, content)
 

@@ -62,7 +62,7 @@ class RemoteStoreFacts(Struct, frozen=True):
 class WorkerStore:
     """A TiKV store that a remote agent holds open on behalf of the backup coordinator.
 
-    Call `open` before any other method. Methods raise BkctlError on failure.
+    Call `open`, `open_alone` or `open_none` first. Methods raise BkctlError on failure.
     """
 
     _source: RaftSource
@@ -76,6 +76,7 @@ class WorkerStore:
         self._held = ExitStack()
         self._staging: Path | None = None
         self._place = ""
+        self._folder: Path | None = None
         self._received: dict[Path, Path] = {}
         self._tasks: tuple[BackupTask, BackupTask] | None = None
 
@@ -98,6 +99,10 @@ class WorkerStore:
         self._source = open_alone(options, why, self._is_cancelled, check_store)
         self._held.callback(self._source.close)
         return self._facts()
+
+    def open_none(self, work_dir: Path | None) -> None:
+        """Prepare for jobs that read no store, and create a temporary directory for them."""
+        self._folder = self._held.enter_context(PrivateFolder("bkctl-staging-", work_dir))
 
     def has_store_files(self, path: Path) -> bool:
         return has_store_files(path)
@@ -246,12 +251,16 @@ class WorkerStore:
                 raise WorkerDiedError(
                     "the bkctl process that was reading this store has exited or was restarted"
                 )
+            if self._folder is not None and hasattr(job.job, "work_dir"):
+                return structs.replace(job, job=structs.replace(job.job, work_dir=self._folder))
             return job
         if self._tasks is None or self._tasks[0] != job.task:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
         return structs.replace(job, task=self._tasks[1])
 
     def _local_task(self, task: BackupTask, number: int) -> BackupTask:
+        if self._folder is not None:
+            return self._writing_here(task, self._folder, self._folder)
         source = self._source
         source.rest()
         view = task.views[number]
@@ -261,34 +270,31 @@ class WorkerStore:
                 view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
             )
         views = (*task.views[:number], view, *task.views[number + 1 :])
-        storage, staging, staging_cipher = task.storage, task.staging, task.staging_cipher
-        if storage.rate_limit is not None:
-            state = source.db_dir.parent / "rate-limit"
-            limit = structs.replace(storage.rate_limit, state=state)
-            storage = structs.replace(storage, rate_limit=limit)
-        if storage.scheme != "local":
-            if task.cipher is not None and storage.scheme != RELAY:
-                refuse_work_dir_in(storage.path, source.options.work_dir)
-            if self._staging is None:
-                folder = PrivateFolder("bkctl-staging-", source.options.work_dir)
-                self._staging = self._held.enter_context(folder)
-            staging = self._staging
-            if source.is_encrypted and task.cipher is None:
-                from bkctl.codec.cipher import random_cipher
+        if task.storage.scheme != "local" and source.is_encrypted and task.cipher is None:
+            from bkctl.codec.cipher import random_cipher
 
-                staging_cipher = random_cipher()
+            task = structs.replace(task, staging_cipher=random_cipher())
         copies: dict[str, Any] = {
             name: self._received[value]
             for name, value in structs.asdict(task).items()
             if isinstance(value, Path) and value in self._received
         }
-        return structs.replace(
-            structs.replace(task, **copies),
-            views=views,
-            storage=storage,
-            staging=staging,
-            staging_cipher=staging_cipher,
-        )
+        task = structs.replace(task, views=views, **copies)
+        return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
+
+    def _writing_here(self, task: BackupTask, own: Path, work_dir: Path | None) -> BackupTask:
+        """Return `task` with its rate limit's file in `own`, and its staging in `work_dir`."""
+        storage, staging = task.storage, task.staging
+        if storage.rate_limit is not None:
+            limit = structs.replace(storage.rate_limit, state=own / "rate-limit")
+            storage = structs.replace(storage, rate_limit=limit)
+        if storage.scheme != "local":
+            if task.cipher is not None and storage.scheme != RELAY:
+                refuse_work_dir_in(storage.path, work_dir)
+            if self._staging is None:
+                self._staging = self._held.enter_context(PrivateFolder("bkctl-staging-", work_dir))
+            staging = self._staging
+        return structs.replace(task, storage=storage, staging=staging)
 
     def close(self) -> None:
         """Close the store, and remove its snapshot and staging directories."""

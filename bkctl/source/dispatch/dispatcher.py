@@ -22,7 +22,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import Content, KeyRange, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
-from bkctl.source.dispatch.executor import Executor, Runner
+from bkctl.source.dispatch.executor import Runner, Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.worker.messages import (
@@ -64,7 +64,7 @@ class FairShares:
     def __init__(
         self,
         ranges: Iterable[BackupRange],
-        executor: Executor,
+        executor: Workers,
         size_of: Callable[[BackupRange], int] | None = None,
     ) -> None:
         """Queue the key ranges to back up, grouped by store.

@@ -34,7 +34,8 @@ class StoreJob(Struct, frozen=True):
     - `view`: the store's index.
     - `place`: identifies the remote store snapshot whose paths `job` contains.
     - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
-    - `job`: a struct, whose `StorageSpec` fields are adapted to the store's machine.
+    - `job`: a struct, whose `StorageSpec` fields are adapted to the store's machine. In a
+      `HostPool`, a field `work_dir` becomes a directory there that is removed after the run.
     """
 
     view: int
@@ -70,7 +71,23 @@ class Runner(Protocol):
         """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
-class Executor(Runner, Protocol):
+class Workers(Runner, Protocol):
+    """A `Runner` that says how many jobs it can run. A backup chain counts as the store 0."""
+
+    def jobs_in(self, view: int) -> int:
+        """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
+
+    def room_in(self, view: int) -> int:
+        """Return how many more jobs can start now for the store with index `view`.
+
+        The result is at least 1 if no job is running for that store.
+        """
+
+    def staff(self, parts: int) -> int:
+        """Start enough workers for `parts` key ranges, and return how many jobs can run at once."""
+
+
+class Executor(Workers, Protocol):
     """An interface that opens TiKV stores and runs backup jobs on them, locally or on other
     machines.
 
@@ -118,20 +135,6 @@ class Executor(Runner, Protocol):
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
         """Find the ranges and SST files of a store that can have commits in (start_ts, end_ts]."""
-
-    def jobs_in(self, view: int) -> int:
-        """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
-
-    def room_in(self, view: int) -> int:
-        """Return how many more jobs can start now for the store with index `view`.
-
-        The result is at least 1 if no job is running for that store.
-        """
-
-    def staff(self, parts: int) -> int:
-        """Start enough workers to back up `parts` key ranges, and return how many jobs can run at
-        once.
-        """
 
     def route_locks(
         self,

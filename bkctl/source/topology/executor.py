@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
 from bkctl.source.dask.cluster_file import ClusterStore, Place
 from bkctl.source.dask.executor import DaskExecutor
+from bkctl.source.dask.host_pool import HostPool
 from bkctl.source.dask.open_stores import Readers, StoreFailedError
 from bkctl.source.dask.remote import RemoteAgent, close_agents, for_agent
 from bkctl.source.dask.scheduler import RESOURCE, Scheduler, WorkerLostError, import_dask
@@ -96,6 +97,11 @@ class TopologyExecutor(DaskExecutor):
             raise SourceError("none of the stores' hosts can be reached; check the hosts")
         return TopologyExecutor(self._scheduler, stores, self._relay, self._warn, self._quorum_hint)
 
+    def without_stores(self, work_dir: Path | None) -> contextlib.closing[HostPool]:
+        """Start workers on the same hosts for jobs that read no store, until the block ends."""
+        pool = HostPool(self._scheduler, self._stores, self._storage_for, self._warn, work_dir)
+        return contextlib.closing(pool)
+
     def on_each_store(
         self,
         function: Callable[[SourceOptions, Callable[[], bool]], _T],
@@ -137,12 +143,17 @@ class TopologyExecutor(DaskExecutor):
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
     ) -> StorageSpec:
-        if spec.scheme != "local":
+        if spec.scheme != "local" and not spec.overlay:
             return spec
         key = agent.worker.address, spec, staging
         if key not in self._specs:
-            is_direct = staging is not None and _is_shared(agent, staging)
-            self._specs[key] = spec if is_direct else self._relay.offer(spec, staging)
+            own = spec
+            if spec.scheme == "local" and (staging is None or not _is_shared(agent, staging)):
+                own = self._relay.offer(spec, staging)
+            if spec.overlay:
+                holder = StorageSpec("local", str(Path(spec.overlay).parent))
+                own = replace(own, overlay_holder=self._relay.offer(holder, None))
+            self._specs[key] = own
         return self._specs[key]
 
 
@@ -211,4 +222,5 @@ def topology_executor(
 
 def _store(number: int, host: Host, instance: Instance) -> ClusterStore:
     place = Place("*", {"path": instance.data_dir})
-    return ClusterStore(number, (place,), f"TiKV {instance.address}", host.name)
+    name = f"TiKV {instance.address}"
+    return ClusterStore(number, (place,), name, host.name, instance.advertised_address)
