@@ -26,6 +26,9 @@ _MAX_PEM = 4 << 20
 # OpenSSL's X509_V_ERR_...: CERT_NOT_YET_VALID, CERT_HAS_EXPIRED, HOSTNAME and IP_ADDRESS_MISMATCH.
 _SIGNED = (9, 10, 62, 64)
 
+Pem = tuple[bytes | None, bytes | None, bytes | None]
+"""The content of the CA certificate, the private key and the client certificate."""
+
 
 def system_ca_file() -> str:
     """Return the path of the system's CA certificates, or of certifi's if the system has none."""
@@ -43,6 +46,18 @@ class Tls(Struct, frozen=True):
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None
+
+    @classmethod
+    def in_memory(cls, pem: Pem) -> Tls:
+        """Return settings whose files exist only in this process's memory, until it exits."""
+        paths: list[Path | None] = []
+        for content in pem:
+            if content is None:
+                paths.append(None)
+            else:
+                paths.append(path := Path(f"/proc/self/fd/{os.memfd_create('pem')}"))
+                path.write_bytes(content)
+        return cls(ca=paths[0], key=paths[1], cert=paths[2])
 
     @property
     def pair(self) -> tuple[str, str] | None:
@@ -62,7 +77,7 @@ class Tls(Struct, frozen=True):
             context.load_cert_chain(*self.pair)
         return context
 
-    def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+    def read(self) -> Pem:
         """Read the CA certificate, the private key and the client certificate, in gRPC's order.
 
         A file that is not configured is returned as None. Raise UsageError if a file is unreadable.

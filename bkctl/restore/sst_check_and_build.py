@@ -91,11 +91,7 @@ class SstValidator:
                 raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):
                 failure: Unsound = event.event
-                name, number = failure.file.shown_name, failure.file.number
-                if failure.error:
-                    raise WorkerDiedError(f"{name}: cannot validate this SST file: {failure.error}")
-                finding = Finding(name, None, failure.what)
-                ready[number] = replace(ready[number], path=None, finding=finding)
+                ready[failure.file.number] = _rejected(ready[failure.file.number], failure)
             else:
                 for file in event.job.files:
                     on_done(ready[file.number].planned)
@@ -209,6 +205,21 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
         for file in job.files:
             if (failure := _check(file, advance)) is not None:
                 emit(failure)
+
+
+def validated(ready: ReadyFile) -> ReadyFile:
+    """Do as `SstValidator.validate_files` does, for one file and in this process."""
+    if ready.path is None:
+        return ready
+    failure = _check(FetchedFile(0, ready.planned.shown_name, ready.path), lambda size: None)
+    return ready if failure is None else _rejected(ready, failure)
+
+
+def _rejected(ready: ReadyFile, failure: Unsound) -> ReadyFile:
+    name = failure.file.shown_name
+    if failure.error:
+        raise WorkerDiedError(f"{name}: cannot validate this SST file: {failure.error}")
+    return replace(ready, path=None, finding=Finding(name, None, failure.what))
 
 
 def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:

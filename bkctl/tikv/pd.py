@@ -119,6 +119,11 @@ class PdClient:
         return self._cluster_id
 
     @property
+    def members(self) -> str:
+        """The addresses that PD's members advertise to clients, separated by commas."""
+        return ",".join(self._members)
+
+    @property
     def channels(self) -> Channels:
         """The pool of gRPC connections, which is also used for requests to TiKV stores."""
         return self._channels

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
@@ -13,6 +14,29 @@ from bkctl.tikv.tikv import DEADLINE_SECONDS, StoreClient
 _AT_ONCE = 64
 _MOVING_SECONDS = 180.0
 _LOOK_SECONDS = 0.2
+_SCATTERED_PER_STORE = 64
+_THREADS = 16
+
+
+def split_and_scatter(
+    stores: StoreClient, keys: Sequence[bytes], warn: Callable[[str], None]
+) -> None:
+    """Split Regions at the sorted user keys, and spread them evenly over the stores.
+
+    Moving a Region takes much longer than splitting it. With many keys, a few Regions per store are
+    therefore scattered first, and each is then split further where it is.
+    """
+    if not keys:
+        return
+    step = -(-len(keys) // (_SCATTERED_PER_STORE * max(1, len(stores.pd.stores()))))
+    _scatter_regions(stores, split_regions(stores, keys[::step]), warn)
+    # An upload to a replica that has moved would be wasted.
+    stores.forget_regions()
+    if step > 1:
+        with stores.pd.threads(_THREADS, "split") as threads:
+            rest = (keys[first + 1 : first + step] for first in range(0, len(keys), step))
+            for _ in threads.map(partial(split_regions, stores), rest):
+                pass
 
 
 def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
@@ -44,13 +68,13 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
     return list(region_ids)
 
 
-def scatter_regions(
+def _scatter_regions(
     stores: StoreClient, region_ids: Sequence[int], warn: Callable[[str], None]
 ) -> None:
     """Ask PD to spread Regions evenly over the stores, and wait for them to move.
 
-    The wait ends after `_MOVING_SECONDS`. A timeout or a failure is only reported to `warn`,
-    because data can be ingested without this step.
+    The wait ends when no Region has arrived for `_MOVING_SECONDS`. That or a failure is only
+    reported to `warn`, because data can be ingested without this step.
     """
     pd = stores.pd
     try:
@@ -58,7 +82,10 @@ def scatter_regions(
             pd.scatter(region_ids[first : first + _AT_ONCE], f"bkctl-{region_ids[0]}")
         end = time.monotonic() + _MOVING_SECONDS
         moving = list(region_ids)
-        while moving := [region_id for region_id in moving if pd.is_moving(region_id)]:
+        while left := [region_id for region_id in moving if pd.is_moving(region_id)]:
+            if len(left) < len(moving):
+                end = time.monotonic() + _MOVING_SECONDS
+            moving = left
             if time.monotonic() > end:
                 warn(
                     f"PD is still scattering {len(moving)} Regions; the restore continues "

@@ -235,6 +235,10 @@ class StoreClient:
         with self._lock:
             self._stores.pop(store_id, None)
 
+    def forget_regions(self) -> None:
+        """Drop all cached Regions, for example because PD has moved them."""
+        self._regions.clear()
+
     def learn(self, regions: Iterable[metapb_pb2.Region], before: Region) -> None:
         """Cache the Regions that replaced the Region `before`, for example after a split.
 

@@ -157,9 +157,8 @@ class _Pool:
         self._queue.clear()
         if worker := sys.modules.get("bkctl.source.worker.main"):
             worker._opened.close()
-        # The next command's tables may have the same ids.
         if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
-            slices._opened = slices._OpenedChain()
+            slices._opened = slices._Opened()
 
     def terminate(self) -> None:
         self.close()

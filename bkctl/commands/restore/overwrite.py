@@ -14,7 +14,7 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.restore.cluster.run import ClusterRequest
+    from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.overwrite.run import AsNewResult
     from bkctl.ui.terminal.output import Page
 

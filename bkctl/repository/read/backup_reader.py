@@ -13,17 +13,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
+from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
-from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, newest_pairs
 from bkctl.sst.read.reader import SstReader
@@ -56,6 +58,37 @@ class Versions(Protocol):
 
         Each batch is decoded from about `plain_bytes` bytes of each column family, or fewer.
         """
+
+    def files_in(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
+        """Yield the files from which the raw user keys in [start, end) are read."""
+
+
+class Encoding(Struct, frozen=True):
+    """How a backup's files are decoded. RawKV pairs count as expired as of the TSO `end_ts`."""
+
+    is_raw_kv: bool
+    api_version: int
+    end_ts: int
+
+    @classmethod
+    def of(cls, meta: BackupMeta, end_ts: int) -> Encoding:
+        """Return the encoding of a backup, in a chain that ends at `end_ts`."""
+        return cls(meta.is_raw_kv, meta.api_version, end_ts)
+
+
+def open_versions(
+    backup_dir: BackupDir, files: Iterable[BackupFile], encoding: Encoding, cipher: Cipher | None
+) -> Versions:
+    """Return a reader of a backup's `files`; raise UsageError for RawKV data of several CFs."""
+    named = [each if each.cf else replace(each, cf=file_column_family(each)) for each in files]
+    if not encoding.is_raw_kv:
+        return BackupSnapshot(backup_dir, named, cipher)
+    if len(families := {each.cf for each in named}) > 1:
+        raise UsageError(
+            f"{backup_dir.where} cannot be read: it has RawKV data of several column families "
+            f"({', '.join(sorted(families))}); restore it with br"
+        )
+    return RawSnapshot(backup_dir, named, cipher, encoding.api_version, encoding.end_ts)
 
 
 class _Files:
@@ -131,6 +164,12 @@ class BackupSnapshot:
                 # fault may also be in a block after `end`, which is then not read.
                 versions = self._read_file_versions(file, rest, end, ahead=True)
                 yield from in_batches(versions, plain_bytes)
+
+    def files_in(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
+        for file in self._writes.between(start, end):
+            yield file
+            if (default := self._defaults.get(file.start_key)) is not None:
+                yield default
 
     def _read_file_batches(
         self, file: BackupFile, start: bytes, end: bytes, plain_bytes: int
@@ -211,6 +250,9 @@ class RawSnapshot:
 
     def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
         return in_batches(self.versions(start, end), plain_bytes)
+
+    def files_in(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
+        return self._files.between(start, end)
 
     def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> Version:
         try:

@@ -11,11 +11,13 @@ from msgspec import Struct
 from bkctl.maintain.check.file import WRITE
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
+from bkctl.restore.cluster.preflight import Layout
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
+from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.tikv.importing import Importer, SstPart
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
@@ -93,6 +95,18 @@ class Loader(Struct, frozen=True):
     def _region_key(self, data_key: bytes) -> bytes:
         """Return a data key without its `z` prefix and timestamp, as used in Region boundaries."""
         return data_key[1:] if self.has_plain_keys else data_key[1:-TS_SIZE]
+
+
+def loader_for(
+    stores: StoreClient, layout: Layout, folder: Path, rate: int | None, seconds: float
+) -> Loader:
+    """Return a `Loader` that uploads up to `rate` bytes per second, and retries for `seconds`.
+
+    All loaders with the same `folder` share the rate. It must exist for as long as they are used.
+    """
+    take = TokenBucket(RateLimit(rate, folder / "rate")).take if rate else lambda size: None
+    importer = Importer(stores, layout.api_version, take)
+    return Loader(stores, importer, layout.has_plain_keys, seconds)
 
 
 @contextmanager

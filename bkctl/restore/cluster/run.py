@@ -6,8 +6,7 @@
 3. settings  resource groups and placement rules are created in PD, so that Regions are placed
              correctly from the start
 4. split     split Regions at the backup's file boundaries, and scatter them across the stores
-5. load      ingest the backups oldest first, each with `default` before `write`, so that a
-             concurrent reader never finds a write record without its value
+5. load      ingest the backups' files, through this machine or the cluster's hosts
 6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
 7. read back with `read_back`: compare the cluster's data with the backup
 8. repair    if keys are lost: delete the index entries of lost rows, and list what is left to SQL
@@ -18,30 +17,29 @@ Even after a failure, the stores return to normal mode and PD's schedulers are r
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import cached_property
-from itertools import groupby, islice
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.tso import physical_ms
 from bkctl.errors import UsageError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
+from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
-from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.load import load_here, load_on_hosts
 from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.cluster.preflight import (
     Layout,
@@ -52,70 +50,23 @@ from bkctl.restore.cluster.preflight import (
     choose_split_keys,
     planned_key_ranges,
 )
+from bkctl.restore.cluster.request import DEFAULT_REGION_SIZE as DEFAULT_REGION_SIZE
+from bkctl.restore.cluster.request import ClusterRequest as ClusterRequest
 from bkctl.restore.cluster.table_id_guard import TableIds
-from bkctl.restore.cluster.verify import RangeDifference, ReadBack, split_at_file_boundaries
-from bkctl.restore.plan import RestorePlan, RestoreRequest, planning
+from bkctl.restore.cluster.verify import RangeDifference, ReadBack
+from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.sst_check_and_build import SstValidator
-from bkctl.security import Tls
 from bkctl.storage.base import Storage
-from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
-from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.release import oldest_release
-from bkctl.tikv.splitting import scatter_regions, split_regions
+from bkctl.tikv.splitting import split_and_scatter
 from bkctl.tikv.tikv import StoreClient
 
-DEFAULT_REGION_SIZE = 96 << 20
-TIMEOUT_SECONDS = 120.0
-_FILES_PER_JOB = 4
-_SEGMENTS_AT_ONCE = 256
 _TEMPORARY = "bkctl-restore-"
 
-_T = TypeVar("_T")
-
 Warn = Callable[[str], None]
-
-
-class ClusterRequest(Struct, frozen=True):
-    """The options of a restore into a running cluster.
-
-    - `what`: selects the backup and its keys; its target directory is ignored.
-    - `pd`: the address of the cluster's PD.
-    - `into_nonempty`: restore even if the cluster already has data in the key ranges.
-    - `resume`: continue an interrupted restore.
-    - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
-    - `rate_limit`: SST file bytes per second, regardless of the number of replicas.
-    - `region_size`: the approximate size in bytes to which Regions are split.
-    - `deadline`: how many seconds to retry a Region that rejects data.
-    - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
-    """
-
-    what: RestoreRequest
-    pd: str
-    tls: Tls | None = None
-    into_nonempty: bool = False
-    resume: bool = False
-    read_back: bool = False
-    rate_limit: int | None = None
-    region_size: int = DEFAULT_REGION_SIZE
-    deadline: float = TIMEOUT_SECONDS
-    work_dir: Path | None = None
-    disable_ttl: bool = False
-
-
-def loader_for(
-    request: ClusterRequest, stores: StoreClient, layout: Layout, folder: Path
-) -> Loader:
-    """Create a `Loader` that ingests SST files into the cluster within the request's rate limit.
-
-    `folder` is a private directory that must exist for as long as the loader is used.
-    """
-    rate = request.rate_limit
-    take = TokenBucket(RateLimit(rate, folder / "rate")).take if rate else lambda size: None
-    importer = Importer(stores, layout.api_version, take)
-    return Loader(stores, importer, layout.has_plain_keys, request.deadline)
 
 
 class ClusterResult(Struct, frozen=True):
@@ -130,6 +81,7 @@ class ClusterResult(Struct, frozen=True):
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's
       meta keys are restored.
     - `repair`: the tables that lost, uncertain or older keys affect.
+    - `route`: the way that the data takes.
     """
 
     plan: RestorePlan
@@ -143,6 +95,7 @@ class ClusterResult(Struct, frozen=True):
     seconds: float = 0.0
     settings: SettingsReport | None = None
     repair: RepairReport = RepairReport()
+    route: Route = Route()
 
     @property
     def has_failed_settings(self) -> bool:
@@ -164,6 +117,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
             with RestoreCheckpoint(pd.cluster_id, plan) as journal:
                 run.check(journal)
+                run.choose_route()
                 settings = run.restore_settings(dry_run=True)
                 return replace(run.result(journal, started_at), settings=settings)
 
@@ -193,6 +147,7 @@ def restore_into_cluster(
         run = _ClusterRestore(request, plan, storage, pd, warn)
         journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan))
         run.check(journal)
+        run.choose_route()
         if not request.resume:
             journal.begin()
         try:
@@ -248,6 +203,8 @@ class _ClusterRestore:
             for key in choose_split_keys(plan, request.region_size)
             if self._stores.region_key(key) not in self._regions
         ]
+        self._route = Route()
+        self._hosts: HostWork | None = None
         self._repair: IndexRepair | None = None
         if plan.losses and not self._layout.is_raw:
             self._repair = IndexRepair(plan, self._chain, self._is_in_cluster)
@@ -302,6 +259,16 @@ class _ClusterRestore:
                 ) from None
             raise
 
+    def choose_route(self) -> None:
+        """Decide whether the hosts load the data, or this machine does."""
+        self._route, self._hosts = choose_route(
+            self._request, self._plan, self._stores, self._layout, self._warn
+        )
+
+    def _loader(self, folder: Path) -> Loader:
+        request = self._request
+        return loader_for(self._stores, self._layout, folder, request.rate_limit, request.deadline)
+
     def check_again(self) -> None:
         """Raise ClusterError if a TiDB started in the cluster during the restore.
 
@@ -326,8 +293,7 @@ class _ClusterRestore:
         if self._repair is None:
             return RepairReport()
         with PrivateFolder(_TEMPORARY, self._request.work_dir) as folder:
-            loader = loader_for(self._request, self._stores, self._layout, folder)
-            self._repair.remove_dangling_entries(loader, folder)
+            self._repair.remove_dangling_entries(self._loader(folder), folder)
         return self._repair.report
 
     def result(
@@ -343,6 +309,7 @@ class _ClusterRestore:
             sum(map(journal.has, self._plan.files)),
             seconds=round(time.monotonic() - started_at, 3),
             repair=self._repair.report if self._repair and not findings else RepairReport(),
+            route=self._route,
         )
 
     def undisturbed(self) -> AbstractContextManager[None]:
@@ -352,9 +319,7 @@ class _ClusterRestore:
 
     def split_and_scatter(self) -> None:
         """Split Regions at the planned keys, and scatter the new Regions across the stores."""
-        if self._borders:
-            new_regions = split_regions(self._stores, self._borders)
-            scatter_regions(self._stores, new_regions, self._warn)
+        split_and_scatter(self._stores, self._borders, self._warn)
 
     def load(
         self, folder: Path, inspection: SstValidator, journal: RestoreCheckpoint, advance: Advance
@@ -364,8 +329,6 @@ class _ClusterRestore:
         Stop at the first batch that has corrupt files, and return the findings about them. Return
         an empty tuple on success.
         """
-        request, jobs = self._request, self._request.what.jobs
-        loader = loader_for(request, self._stores, self._layout, folder)
         tally = FetchCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
         for planned in self._plan.files:
@@ -374,34 +337,15 @@ class _ClusterRestore:
             else:
                 todo.append(planned)
 
-        def load_one(file: ReadyFile) -> PlannedFile:
-            if file.path is not None:
-                loader.load(file.path, file.planned.shown_name, file.planned.family)
-                file.path.unlink()
-            journal.add(file.planned)
-            return file.planned
+        def on_loaded(planned: PlannedFile) -> None:
+            journal.add(planned)
+            tally.add(planned)
 
-        loading: list[Future[PlannedFile]] = []
-        with self._pd.threads(jobs, "load") as threads:
-            # The final empty batch waits for the files that are still in flight.
-            for batch in (*_batches(todo, jobs * _FILES_PER_JOB), ()):
-                ready = inspection.validate_files(self._fetch(batch, folder), lambda file: None)
-                findings = tuple(file.finding for file in ready if file.finding is not None)
-                if findings:
-                    return findings
-                # The next batch is fetched while this one is being ingested.
-                for future in loading:
-                    tally.add(future.result())
-                loading = [threads.submit(load_one, file) for file in ready]
-        return ()
-
-    def _fetch(self, files: Sequence[PlannedFile], folder: Path) -> Iterator[ReadyFile]:
         what = self._request.what
-        local_root = Path(what.storage.path) if what.storage.scheme == "local" else None
-        fetcher = FileFetcher(
-            self._storage, local_root, folder, verify=what.verify, cipher=what.cipher
-        )
-        return fetcher.fetch_all(files, what.jobs)
+        if self._hosts is not None:
+            return load_on_hosts(todo, on_loaded, what, self._hosts)
+        here = Host(self._storage, self._loader(folder), folder)
+        return load_here(todo, on_loaded, what, here, inspection)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:
         """Read the restored data from the cluster and compare it with the backup.
@@ -409,36 +353,12 @@ class _ClusterRestore:
         Return a copy of `result` with the differing key ranges and the number of key-value pairs
         read.
         """
-        what, now = self._request.what, self._pd.tso()
-        reader = Reader(self._layout, self._pd, self._plan.end_ts or now)
-        full = frozenset(each.name for each in self._plan.chain if not each.facts.start_ts)
-        seconds = physical_ms(now) // 1000
-        compare = ReadBack(self._layout, reader, self._chain, seconds, full).compare
-        differences: list[RangeDifference] = []
-        pairs = 0
-        with self._pd.threads(what.jobs, "read") as threads:
-            for segments in _pieces(split_at_file_boundaries(self._plan.files), _SEGMENTS_AT_ONCE):
-                for found, difference in threads.map(compare, segments):
-                    pairs += found
-                    differences += [difference] if difference is not None else []
+        read_back = ReadBack(self._request.what, self._plan, self._layout, self._pd)
+        hosts, pairs, differences = self._hosts, 0, list[RangeDifference]()
+        for found, difference in (
+            read_back.on_hosts(hosts) if hosts else read_back.here(self._storage)
+        ):
+            pairs += found
+            differences += [difference] if difference is not None else []
+        differences.sort(key=lambda each: each.keys.start_key)
         return replace(result, differences=tuple(differences), pairs_read=pairs)
-
-
-def _batches(files: Iterable[PlannedFile], size: int) -> Iterator[Sequence[PlannedFile]]:
-    """Group the SST files into batches of up to `size` files, in the order of ingestion.
-
-    All files of a batch belong to the same backup and the same column family. Each batch must be
-    ingested before the next one starts, to preserve the order between them.
-    """
-
-    def group(planned: PlannedFile) -> tuple[str, str]:
-        return planned.shown_name.split("/", 1)[0], planned.family
-
-    for _, found in groupby(files, group):
-        yield from _pieces(found, size)
-
-
-def _pieces(items: Iterable[_T], size: int) -> Iterator[Sequence[_T]]:
-    remaining = iter(items)
-    while piece := tuple(islice(remaining, size)):
-        yield piece

@@ -9,18 +9,28 @@ totals of an incremental backup include its delete records, and RawKV pairs may 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from itertools import pairwise
 
 from msgspec import Struct
 
+from bkctl.codec.tso import physical_ms
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
+from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
+from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.preflight import Layout, Reader
+from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.storage.base import Storage
+from bkctl.tikv.pd import PdClient
+
+_RANGES_AT_ONCE = 256
 
 
 class Sums(Struct):
@@ -35,6 +45,7 @@ class Sums(Struct):
         """Return the totals of non-empty batches of key-value pairs."""
         totals = Accounting()
         for batch in batches:
+            heartbeat.beat()
             totals.add_entries(encode_data_keys(batch.keys, 0).trimmed(1, TS_SIZE), batch.values)
         return cls(totals.total_kvs, totals.total_bytes, totals.crc64xor)
 
@@ -48,6 +59,10 @@ class RangeDifference(Struct, frozen=True):
     keys: KeyRange
     expected: Sums
     found: Sums
+
+
+Compared = tuple[int, RangeDifference | None]
+"""The number of pairs that the cluster has in a key range, and the difference if there is one."""
 
 
 class RestoredRange(Struct, frozen=True):
@@ -81,32 +96,62 @@ def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredR
             yield RestoredRange(KeyRange(start, end), tuple(ordered))
 
 
-class ReadBack(Struct, frozen=True):
-    """Verifies a restore by comparing key ranges in the cluster with the backup.
+class _Comparison(Struct, frozen=True):
+    """A key range to read from the cluster as of `ts`, and its totals or the files that have them.
 
-    Threads may share an instance.
-
-    - `reader`, `chain`: read the cluster and the backup chain, respectively.
-    - `now`: the Unix time, in seconds, at which RawKV expiry is evaluated.
-    - `full_backups`: the names of the chain's backups that are not incremental.
+    `now` is the Unix time, in seconds, at which RawKV expiry is evaluated.
     """
 
+    keys: KeyRange
+    expected: Sums | ChainExcerpt
     layout: Layout
-    reader: Reader
-    chain: ChainReader
+    ts: int
     now: int
-    full_backups: frozenset[str]
 
-    def compare(self, segment: RestoredRange) -> tuple[int, RangeDifference | None]:
-        """Compare one restored key range in the cluster with the backup.
+    def run(self, pd: PdClient, storage: Storage) -> Compared:
+        keys, expected = self.keys, self.expected
+        found = Sums.of(Reader(self.layout, pd, self.ts).batches(keys.start_key, keys.end_key))
+        if isinstance(expected, ChainExcerpt):
+            expected = Sums.of(unexpired(expected.batches(storage), self.now))
+        return found.pairs, None if found == expected else RangeDifference(keys, expected, found)
 
-        Return the number of key-value pairs in the cluster, and the difference or None if they
-        match.
-        """
-        found = Sums.of(self.reader.batches(segment.keys.start_key, segment.keys.end_key))
-        expected = self._totals_from_backupmeta(segment) or self._totals_from_files(segment.keys)
-        is_equal = found == expected
-        return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
+
+def _compare_on_host(host: Host, comparisons: Sequence[_Comparison]) -> list[Compared]:
+    return [each.run(host.loader.stores.pd, host.storage) for each in comparisons]
+
+
+class ReadBack:
+    """Compares the key ranges of the restored files in the cluster with the backup."""
+
+    def __init__(
+        self, what: RestoreRequest, plan: RestorePlan, layout: Layout, pd: PdClient
+    ) -> None:
+        self._layout, self._pd, self._jobs, now = layout, pd, what.jobs, pd.tso()
+        self._ts, self._now = plan.end_ts or now, physical_ms(now) // 1000
+        self._excerpts = Excerpts(plan.loaded, what.cipher, plan.repairs)
+        self._full_backups = {each.name for each in plan.chain if not each.facts.start_ts}
+        self._ranges = list(split_at_file_boundaries(plan.files))
+
+    def here(self, storage: Storage) -> Iterator[Compared]:
+        """Compare the ranges on this machine, and yield the result for each."""
+        with self._pd.threads(self._jobs, "read") as threads:
+            for first in range(0, len(self._ranges), _RANGES_AT_ONCE):
+                some = map(self._comparison, self._ranges[first : first + _RANGES_AT_ONCE])
+                yield from threads.map(lambda each: each.run(self._pd, storage), some)
+
+    def on_hosts(self, hosts: HostWork) -> Iterator[Compared]:
+        """Do as `here` does, on the hosts and in any order."""
+        jobs = (
+            (some[0].keys.start_key, [*map(self._comparison, some)])
+            for some in in_jobs(self._ranges, lambda own: sum(each.file.size for each in own.files))
+        )
+        with closing(hosts.run(_compare_on_host, jobs)) as results:
+            for _, compared in results:
+                yield from compared
+
+    def _comparison(self, segment: RestoredRange) -> _Comparison:
+        expected = self._totals_from_backupmeta(segment) or self._excerpts.of(segment.keys)
+        return _Comparison(segment.keys, expected, self._layout, self._ts, self._now)
 
     def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
         """Return a key range's expected key count, size and checksum, taken from backupmeta.
@@ -120,18 +165,11 @@ class ReadBack(Struct, frozen=True):
             each.window is None and each.repaired is None and each.keys == segment.keys
             for each in segment.files
         )
-        may_expire = self.layout.is_raw and self.layout.api_version
-        if len(backups) != 1 or not backups <= self.full_backups or not is_exact or may_expire:
+        may_expire = self._layout.is_raw and self._layout.api_version
+        if len(backups) != 1 or not backups <= self._full_backups or not is_exact or may_expire:
             return None
         for planned in segment.files:
             sums.pairs += planned.file.total_kvs
             sums.size += planned.file.total_bytes
             sums.crc64xor ^= planned.file.crc64xor
         return sums if sums.crc64xor or not sums.pairs else None
-
-    def _totals_from_files(self, keys: KeyRange) -> Sums:
-        """Compute a key range's key count, size and checksum by scanning the backup files.
-
-        Deleted and expired keys are not counted.
-        """
-        return Sums.of(unexpired(self.chain.batches(keys.start_key, keys.end_key), self.now))

@@ -29,9 +29,10 @@ from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, unexpired
+from bkctl.restore.cluster.ingest import loader_for
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
-from bkctl.restore.cluster.run import ClusterRequest, loader_for
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.overwrite.announce import Announcer
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
@@ -299,7 +300,9 @@ class _OverwriteRun:
             PrivateFolder(_TEMPORARY, request.work_dir) as folder,
             self._pd.threads(jobs, "load") as threads,
         ):
-            loader = loader_for(request, part.stores, self._layout, folder)
+            loader = loader_for(
+                part.stores, self._layout, folder, request.rate_limit, request.deadline
+            )
 
             def load(files: Sequence[RecordFile]) -> None:
                 # TiKV would split the Regions of ingested data only after a delay.

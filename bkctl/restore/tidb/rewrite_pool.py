@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from typing import Any
 
 from bkctl.errors import DamagedBackupError, StorageError, WorkerDiedError
 from bkctl.process import heartbeat
@@ -13,6 +14,7 @@ from bkctl.process.threads import Threads
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.tidb.rewrite_worker import (
     PRELOAD,
+    LocalSlice,
     PieceMade,
     Slice,
     SliceFailed,
@@ -43,7 +45,7 @@ class RewritePool:
 
     def move(
         self,
-        slices: Iterator[Slice],
+        slices: Iterator[LocalSlice],
         threads: Threads,
         load: Callable[[Sequence[RecordFile]], None],
         done: Callable[[Slice, SliceMade], None],
@@ -52,39 +54,46 @@ class RewritePool:
 
         - `slices`: the jobs, one per key range. The next one is taken only when a worker is free.
         - `load`: ingests a batch of SST files that a worker wrote; it runs in `threads`.
-        - `done`: called for each rewritten range, with its row count and size.
+        - `done`: called for each range once it is ingested, with its row count and size.
 
         On failure, terminate the workers and raise DamagedBackupError, StorageError,
         WorkerDiedError or the error from `load`.
         """
-        loading: deque[Future[None]] = deque()
+        # A slice's totals follow all of its batches, and the steps are finished in order.
+        steps: deque[Future[None] | tuple[Slice, SliceMade]] = deque()
         has_more = True
         try:
-            while has_more or self._pool.busy or loading:
-                is_writing = has_more or self._pool.busy
-                while loading and (
-                    len(loading) > self._jobs or loading[0].done() or not is_writing
-                ):
-                    heartbeat.result_of(loading.popleft())
+            while has_more or self._pool.busy or steps:
+                while steps:
+                    if isinstance(step := steps[0], tuple):
+                        done(*step)
+                    elif self._must_wait(steps, has_more=has_more) or step.done():
+                        heartbeat.result_of(step)
+                    else:
+                        break
+                    steps.popleft()
                 while has_more and self._pool.free:
                     if (job := next(slices, None)) is None:
                         has_more = False
                     else:
                         self._pool.submit(job)
-                if self._pool.busy:
-                    loading += [threads.submit(load, files) for files in self._poll_workers(done)]
+                for job, message in self._poll_workers():
+                    is_piece = isinstance(message, PieceMade)
+                    steps.append(
+                        threads.submit(load, message.files) if is_piece else (job.slice, message)
+                    )
         except BaseException:
             self._pool.terminate()
             raise
 
-    def _poll_workers(
-        self, done: Callable[[Slice, SliceMade], None]
-    ) -> Iterator[Sequence[RecordFile]]:
-        """Poll the workers, and yield the batches of SST files written since the last call.
+    def _must_wait(self, steps: Iterable[object], *, has_more: bool) -> bool:
+        """Return whether enough batches are being ingested, or no more will be written."""
+        loading = sum(isinstance(step, Future) for step in steps)
+        return loading > self._jobs or not (has_more or self._pool.busy)
 
-        `done` is called for each key range that a worker has finished rewriting.
-        """
-        for event in self._pool.wait(_POLL_SECONDS):
+    def _poll_workers(self) -> Iterator[tuple[LocalSlice, Any]]:
+        """Yield each PieceMade and SliceMade that has arrived, with its job."""
+        for event in self._pool.wait(_POLL_SECONDS) if self._pool.busy else ():
             if isinstance(event, JobLost):
                 raise WorkerDiedError(
                     "cannot convert a table's rows to its new table ID in the cluster: "
@@ -92,10 +101,6 @@ class RewritePool:
                 )
             if not isinstance(event, Emitted):
                 continue
-            message = event.event
-            if isinstance(message, PieceMade):
-                yield message.files
-            elif isinstance(message, SliceMade):
-                done(event.job, message)
-            elif isinstance(message, SliceFailed):
-                raise (DamagedBackupError if message.is_damage else StorageError)(message.what)
+            if isinstance(failure := event.event, SliceFailed):
+                raise (DamagedBackupError if failure.is_damage else StorageError)(failure.what)
+            yield event.job, event.event

@@ -1,26 +1,24 @@
-"""Rewrites one key range of a table under its new IDs, in a worker process."""
+"""Rewrites key ranges of tables under their new IDs, in a worker process."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
+from bkctl.restore.cluster.host_worker import Host
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
+from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
 from bkctl.tidb.schema.table_info import Table
-
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
 
 PRELOAD = "bkctl.restore.tidb.rewrite_worker"
 # Rows are rewritten in groups that need about this much memory, whatever their column count.
@@ -28,30 +26,31 @@ _WORKING_BYTES = 8 << 20
 
 
 class Slice(Struct, frozen=True):
-    """A worker job that rewrites one key range of a backed-up table with the new table's IDs.
+    """One key range of a backed-up table, with either rows or the entries of one index.
 
-    The range holds either rows or the entries of one index.
-
+    - `source`: the range as it is in the backup, and its files.
     - `old`, `new`: the table's definitions in the backup and in the target cluster.
     - `part`: which key prefix to replace. It is a position in the list of (old, new) prefixes
       that `moved_parts(old, new)` returns.
-    - `start`, `end`: the key range `[start, end)`, as it is in the backup.
-    - `ts`: the commit timestamp of the rewritten records.
-    - `folder`: the directory for the resulting SST files, which no other job uses.
-    - `repairs`: what replaces the backup's damaged files.
     """
 
-    storage: StorageSpec
-    backup: str
-    cipher: Cipher | None
+    source: ChainExcerpt
     old: Table
     new: Table
     part: int
-    start: bytes
-    end: bytes
+
+
+class LocalSlice(Struct, frozen=True):
+    """A job that rewrites a slice into SST files in `folder`, which no other job uses.
+
+    `ts` is the commit timestamp of the records. It is taken as late as possible, because a backup
+    of the target cluster between that timestamp and the ingestion would miss them.
+    """
+
+    slice: Slice
+    storage: StorageSpec
     ts: int
     folder: Path
-    repairs: Repairs | None = None
 
 
 class PieceMade(Struct, frozen=True):
@@ -64,10 +63,7 @@ class PieceMade(Struct, frozen=True):
 
 
 class SliceMade(Struct, frozen=True):
-    """A worker's message that it has rewritten a key range, with the row count and size in bytes.
-
-    `rows` is 0 for a range of index entries.
-    """
+    """The row count of a rewritten slice, which is 0 for index entries, and its size in bytes."""
 
     rows: int
     size: int
@@ -83,72 +79,63 @@ class SliceFailed(Struct, frozen=True):
     is_damage: bool
 
 
-class _OpenedChain:
-    """Caches the backup chain that a worker opened last, and the old and new IDs of its tables."""
+class _Opened:
+    """Caches the storage that a worker opened last, and the old and new IDs of its last table."""
 
     def __init__(self) -> None:
-        self._storage = OpenedStorage()
-        self._of: tuple[StorageSpec, str, Repairs | None] | None = None
-        self._reader: ChainReader | None = None
-        self._parts: dict[int, list[MovedPart]] = {}
-
-    def reader(self, job: Slice) -> ChainReader:
-        """Return a reader for the backup chain that `job` names, opening it if it is not cached."""
-        if self._reader is None or self._of != (job.storage, job.backup, job.repairs):
-            storage = self._storage.get(job.storage)
-            self._reader = open_chain(storage, job.backup, cipher=job.cipher)
-            if job.repairs is not None:
-                chain = RepairedChain(self._reader.chain, job.repairs)
-                self._reader = self._reader.with_chain(chain)
-            self._of, self._parts = (job.storage, job.backup, job.repairs), {}
-        return self._reader
+        self.storage = OpenedStorage()
+        self._of: tuple[Table, Table] | None = None
+        self._parts: list[MovedPart] = []
 
     def part(self, job: Slice) -> MovedPart:
-        """Return the key prefix that `job` must replace, together with its replacement.
-
-        Results are cached. Call `reader(job)` first, which clears the cache if the backup changed.
-        """
-        if job.new.id not in self._parts:
-            self._parts[job.new.id] = moved_parts(job.old, job.new)
-        return self._parts[job.new.id][job.part]
+        """Return the key prefix that `job` must replace, together with its replacement."""
+        if self._of != (job.old, job.new):
+            self._parts, self._of = moved_parts(job.old, job.new), (job.old, job.new)
+        return self._parts[job.part]
 
 
-_opened = _OpenedChain()
+_opened = _Opened()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Rewrite one key range of a backed-up table with the new table's IDs, in a worker process.
-
-    The output is written to SST files. `emit` receives a PieceMade message for each batch of files,
-    and finally SliceMade with the totals, or SliceFailed with the error.
-    """
-    heartbeat.note(f"table {job.old.name.text}")
-    counts = [0, 0]
+    """Run a `LocalSlice`. Emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
     try:
-        reader, part = _opened.reader(job), _opened.part(job)
         job.folder.mkdir()
-        pairs = _rewrite_pairs(reader, part, job, counts)
-        for files in write_records(pairs, job.ts, job.folder):
-            emit(PieceMade(files))
-        emit(SliceMade(counts[0] if part.has_rows else 0, counts[1]))
+        storage = _opened.storage.get(job.storage)
+        emit(_rewrite(job.slice, storage, job.ts, job.folder, lambda own: emit(PieceMade(own))))
     except (BkctlError, OSError, MemoryError) as e:
         what = str(e) if isinstance(e, BkctlError) else describe_failure(e)
         emit(SliceFailed(what, isinstance(e, CorruptionError)))
 
 
-def _rewrite_pairs(
-    reader: ChainReader, part: MovedPart, job: Slice, counts: list[int]
-) -> Iterator[PairBatch]:
-    """Read the job's key range from the backup, and yield its pairs with the new table's IDs.
+def load_slices(host: Host, slices: Sequence[Slice]) -> list[SliceMade]:
+    """Rewrite and ingest slices on a host, each at a new commit timestamp."""
+    tso = host.loader.stores.pd.tso
+    return [
+        _rewrite(each, host.storage, tso(), host.folder, host.loader.load_all) for each in slices
+    ]
 
-    `part` says which key prefix to replace, and with what. `counts` is an output parameter: after
-    the last pair, it holds [number of pairs, their size in bytes].
-    """
+
+def _rewrite(
+    job: Slice,
+    storage: Storage,
+    ts: int,
+    folder: Path,
+    on_files: Callable[[tuple[RecordFile, ...]], None],
+) -> SliceMade:
+    heartbeat.note(f"table {job.old.name.text}")
+    part, pairs, size = _opened.part(job), 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
-    for batch in reader.batches(job.start, job.end):
-        counts[0] += len(batch)
-        counts[1] += batch.size
-        for first in range(0, len(batch), step):
-            heartbeat.beat()
-            some = batch.slice(first, first + step)
-            yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
+
+    def moved() -> Iterator[PairBatch]:
+        nonlocal pairs, size
+        for batch in job.source.batches(storage):
+            pairs, size = pairs + len(batch), size + batch.size
+            for first in range(0, len(batch), step):
+                heartbeat.beat()
+                some = batch.slice(first, first + step)
+                yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
+
+    for files in write_records(moved(), ts, folder):
+        on_files(files)
+    return SliceMade(pairs if part.has_rows else 0, size)

@@ -8,8 +8,7 @@
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
 
-A table that cannot be restored is reported and skipped, and does not stop the others. Workers
-rewrite key ranges of about one Region each, and their output is ingested concurrently.
+A table that cannot be restored is reported and skipped, and does not stop the others.
 """
 
 from __future__ import annotations
@@ -17,16 +16,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from itertools import count, pairwise
-from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import WRITE, Finding
+from bkctl.maintain.check.file import Finding
 from bkctl.process import interrupts
-from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.damaged_tables import (
@@ -35,20 +30,21 @@ from bkctl.restore.cluster.damaged_tables import (
     describe_lost_definitions,
     describe_table_damage,
 )
-from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, choose_split_keys
-from bkctl.restore.cluster.run import ClusterRequest, loader_for
+from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
+from bkctl.restore.cluster.preflight import Reader, check_layout
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.load import LAYOUT, Moving, TableLoader
 from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.storage.url import open_storage
-from bkctl.store.datadir.store_ident import API_V1, API_V2
+from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.compare_created import differences, losses
-from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild, moved_parts
+from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild, moved_parts
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.tidb.row.collations import new_collations
 from bkctl.tidb.schema.ddl import quoted
@@ -57,12 +53,8 @@ from bkctl.tidb.schema.table_info import Index, Table, read_model
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.splitting import scatter_regions, split_regions
 from bkctl.tikv.sql import SqlClient, SqlServer, StatementRejectedError
 from bkctl.tikv.tikv import StoreClient
-
-_TEMPORARY = "bkctl-restore-"
-_LAYOUT = Layout(API_V1, False, WRITE)
 
 Warn = Callable[[str], None]
 
@@ -120,6 +112,7 @@ class TablesResult(Struct, frozen=True):
     seconds: float = 0.0
     check_seconds: float = 0.0
     problems: tuple[str, ...] = ()
+    route: Route = Route()
 
     @property
     def is_different(self) -> bool:
@@ -166,21 +159,6 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
         return run.result(started_at)
 
 
-class _Moving(Struct, frozen=True):
-    """One piece of a table to restore (its rows, or one index), and where that piece goes.
-
-    - `chosen`: the table in the backup.
-    - `made`: the definition of the table that was created for it in the cluster.
-    - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
-    - `number`: the position of `part` in the table's `moved_parts` list.
-    """
-
-    chosen: ChosenTable
-    made: Table
-    number: int
-    part: MovedPart
-
-
 class _TableRestore:
     """Creates the selected tables in the target cluster, loads their data and checks them."""
 
@@ -211,6 +189,8 @@ class _TableRestore:
         self._problems: dict[TableName, str] = {}
         self._damage: dict[TableName, TableDamage] = {}
         self._inexact: list[str] = []
+        self._route = Route()
+        self._hosts: HostWork | None = None
         if plan.losses:
             self._examine_damage(wanted)
 
@@ -245,12 +225,14 @@ class _TableRestore:
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
-        check_layout(self._pd, _LAYOUT)
+        check_layout(self._pd, LAYOUT)
         self._check_any_remains()
         self._check_covered()
         self._check_collations()
         self._tables.check_privileges()
         self._tables.check_absent()
+        into = self._request.into
+        self._route, self._hosts = choose_route(into, self._plan, self._stores, LAYOUT, self._warn)
 
     def _check_any_remains(self) -> None:
         """Raise UsageError, with each table's reason, if no selected table can be restored."""
@@ -331,14 +313,14 @@ class _TableRestore:
                 f"the restore left incomplete objects in the cluster; remove them with: {removal}"
             )
 
-    def _create(self) -> list[_Moving]:
+    def _create(self) -> list[Moving]:
         """Create the empty tables, and return the mappings from old to new key prefixes.
 
         The mappings are sorted by new key. If no table can be restored, drop what was created and
         raise UsageError.
         """
         self._tables.create()
-        found: list[_Moving] = []
+        found: list[Moving] = []
         try:
             for each, created in self._read_created():
                 if reason := self._find_obstacle(each, created):
@@ -351,7 +333,7 @@ class _TableRestore:
                     parts = enumerate(moved_parts(each.table, created))
                     skipped = {index.id for index in self._unreliable(each)}
                     found += [
-                        _Moving(each, created, number, part)
+                        Moving(each, created, number, part)
                         for number, part in parts
                         if part.old.index_id not in skipped
                     ]
@@ -363,7 +345,7 @@ class _TableRestore:
 
     def _read_created(self) -> Iterator[tuple[ChosenTable, Table]]:
         """Yield each created table and sequence with its metadata in the target cluster."""
-        schemas = SchemaReader(Reader(_LAYOUT, self._pd, self._pd.tso()).pairs)
+        schemas = SchemaReader(Reader(LAYOUT, self._pd, self._pd.tso()).pairs)
         wanted = {each.new_name[0].lower() for each in self._chosen}
         tables = schemas.all_tables(Needed(lambda database: database.name.lower() in wanted))
         existing = {(each.database.name.lower(), each.name.lower()): each for each in tables}
@@ -423,51 +405,11 @@ class _TableRestore:
             if low := list(find_low_counters(wanted.get(each.new_name, found), found)):
                 self._problems.setdefault(each.new_name, "; ".join(low))
 
-    def _load(self, parts: Sequence[_Moving], movers: RewritePool) -> None:
-        into = self._request.into
+    def _load(self, parts: Sequence[Moving], movers: RewritePool) -> None:
         self._sizes = {each.new_name: TableSize(0, 0) for each in self._tables.with_rows}
-        if not parts:
-            return
-        window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
-        borders = choose_split_keys(self._plan, into.region_size)
-        with (
-            PrivateFolder(_TEMPORARY, into.work_dir) as folder,
-            undisturbed(self._stores, into.pd, into.tls, (window,), self._warn),
-        ):
-            made = split_regions(self._stores, _new_borders(borders, parts))
-            scatter_regions(self._stores, made, self._warn)
-            slices = self._slices(parts, borders, folder)
-            loader = loader_for(into, self._stores, _LAYOUT, folder)
-            with self._pd.threads(into.what.jobs, "load") as threads:
-                movers.move(slices, threads, loader.load_all, self._count)
-
-    def _slices(
-        self, parts: Sequence[_Moving], borders: Sequence[bytes], folder: Path
-    ) -> Iterator[Slice]:
-        """Yield the worker jobs that rewrite the tables' keys, each for about one Region of data.
-
-        Each job gets its commit timestamp as late as possible, when it is yielded. The reason is
-        that a backup of the target cluster taken between that timestamp and the ingestion would
-        miss the job's data.
-        """
-        what, numbers = self._request.into.what, count()
-        for moving in parts:
-            old = moving.part.old
-            inside = sorted(each for each in set(borders) if old.prefix < each < old.end)
-            for start, end in pairwise((old.prefix, *inside, old.end)):
-                yield Slice(
-                    what.storage,
-                    self._reader.backups[-1],
-                    what.cipher,
-                    moving.chosen.table,
-                    moving.made,
-                    moving.number,
-                    start,
-                    end,
-                    self._pd.tso(),
-                    folder / f"{next(numbers):06d}",
-                    self._plan.repairs,
-                )
+        workers = self._hosts or movers
+        loader = TableLoader(self._request.into, self._plan, self._stores, workers, self._warn)
+        loader.load(parts, self._count)
 
     def _count(self, job: Slice, made: SliceMade) -> None:
         name = self._names[job.old.id]
@@ -497,22 +439,10 @@ class _TableRestore:
             )
         seconds = round(time.monotonic() - started_at, 3)
         checks = round(self._tables.check_seconds, 3)
+        cluster_id, problems = self._pd.cluster_id, tuple(self._inexact)
         return TablesResult(
-            self._plan, self._pd.cluster_id, tuple(tables), (), seconds, checks, (*self._inexact,)
+            self._plan, cluster_id, tuple(tables), (), seconds, checks, problems, self._route
         )
-
-
-def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:
-    """Return the keys at which to split Regions for the restored tables.
-
-    Each new table starts a Region. The other split keys are `borders`, which were chosen from the
-    backup's file boundaries, rewritten with the new table IDs.
-    """
-    found = {table_prefix(moving.part.new.table_id) for moving in parts}
-    for moving in parts:
-        part = moving.part
-        found |= {part.moved(each) for each in borders if each.startswith(part.old.prefix)}
-    return sorted(found)
 
 
 def _physical_ids(table: Table) -> tuple[int, ...]:

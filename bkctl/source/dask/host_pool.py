@@ -78,6 +78,7 @@ class HostPool:
         self._agents.sort(key=lambda agent: agent.store.id)
         for agent in self._agents:
             self._sent.number(agent)
+        self._host_names = [a.store.host or a.host for a in self._agents for _ in range(a.slots)]
 
     def _start(self, store: ClusterStore, worker: DaskWorker, work_dir: Path | None) -> None:
         about = self._scheduler.ask_about(worker)
@@ -92,6 +93,8 @@ class HostPool:
     def close(self) -> None:
         """Stop the agents with their running jobs, and wait until their files are removed."""
         agents, self._agents = self._agents, []
+        self._queue = JobQueue()
+        self._sent.abandon()
         close_agents(self._scheduler, agents)
 
     @property
@@ -103,6 +106,10 @@ class HostPool:
     def agents(self) -> int:
         """The number of agents that take part, each of which has a directory of its own."""
         return len(self._agents)
+
+    def host_of(self, worker: int) -> str:
+        """Return the name of the host on which an event's worker process runs."""
+        return self._host_names[worker]
 
     # Choosing the hosts.
 

@@ -17,7 +17,8 @@ from bkctl.mvcc.scan import changed_segments
 from bkctl.mvcc.scan.changed_values import ValueComparison
 from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.restore.cluster.run import ClusterRequest, restore_into_cluster
+from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.source.worker.messages import BackupTask

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import ClusterError
-from bkctl.restore.cluster.run import ClusterRequest, restore_into_cluster
+from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.format.properties import EXTERNAL_VERSION

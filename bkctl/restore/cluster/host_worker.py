@@ -1,0 +1,102 @@
+"""Runs a restore's jobs in the worker processes on the cluster's hosts.
+
+A process keeps its connections to the storage and the cluster from one job to the next.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from bkctl.errors import BkctlError, ClusterError
+from bkctl.process import heartbeat
+from bkctl.process.folders import temp_file_errors
+from bkctl.process.shortage import describe_failure
+from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.preflight import Layout
+from bkctl.security import Pem, Tls
+from bkctl.source.dask.messages import Refused
+from bkctl.storage.base import Storage
+from bkctl.storage.url import OpenedStorage, StorageSpec
+from bkctl.tikv.pd import PdClient
+from bkctl.tikv.tikv import StoreClient
+
+
+class Target(Struct, frozen=True):
+    """How a host reaches the cluster that is restored into.
+
+    - `pd`: the addresses that PD's members advertise.
+    - `pem`: the content of the TLS files, if the cluster uses TLS.
+    - `rate_limit`: this host's share of the limit, in bytes per second.
+    - `deadline`: how many seconds to retry a Region that rejects data.
+    """
+
+    pd: str
+    cluster_id: int
+    pem: Pem | None
+    layout: Layout
+    rate_limit: int | None
+    deadline: float
+
+
+class Host(Struct, frozen=True):
+    """What a job has on its host. `folder` is empty, and is removed after the job."""
+
+    storage: Storage
+    loader: Loader
+    folder: Path
+
+
+class HostJob(Struct, frozen=True):
+    """A call of `work(host, argument)`. The pool adapts `storage` and sets `work_dir`."""
+
+    storage: StorageSpec
+    target: Target
+    work: Callable[[Host, Any], Any]
+    argument: Any
+    work_dir: Path | None = None
+
+
+_storage = OpenedStorage()
+
+
+def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
+    """Run a `HostJob`, and emit its result, or its error as `Refused`."""
+    try:
+        with temp_file_errors(job.work_dir):
+            folder = tempfile.TemporaryDirectory(dir=job.work_dir)
+        # Requests to the storage and to the cluster have their own time limits.
+        with folder, heartbeat.waiting():
+            loader = _loader(job.target, job.work_dir)
+            emit(job.work(Host(_storage.get(job.storage), loader, Path(folder.name)), job.argument))
+    except BkctlError as e:
+        emit(Refused.of(e))
+    except (OSError, MemoryError) as e:
+        emit(Refused("BkctlError", describe_failure(e)))
+
+
+def check_target(target: Target) -> None:
+    """Raise BkctlError unless this host reaches the cluster."""
+    _connect(target)
+
+
+@lru_cache(maxsize=1)
+def _loader(target: Target, work_dir: Path) -> Loader:
+    return loader_for(_connect(target), target.layout, work_dir, target.rate_limit, target.deadline)
+
+
+@lru_cache(maxsize=1)
+def _connect(target: Target) -> StoreClient:
+    pd = PdClient(target.pd, target.pem and Tls.in_memory(target.pem))
+    if pd.cluster_id != target.cluster_id:
+        pd.close()
+        raise ClusterError(
+            f"from this host, {target.pd} is the PD of cluster {pd.cluster_id}, not of cluster "
+            f"{target.cluster_id}"
+        )
+    return target.layout.connect(pd)

@@ -1,0 +1,148 @@
+"""Decides whether the cluster's hosts do a restore's work, and hands it out to them.
+
+A host reads its jobs' files from the storage, and uploads them to the replicas. A job runs on a
+host with a replica if possible, so that one of the uploads does not cross the network.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec import Struct
+
+from bkctl.errors import WorkerDiedError
+from bkctl.process.pool import Emitted, JobLost
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
+from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.plan import RestorePlan
+from bkctl.source.dask.messages import Refused
+from bkctl.source.dispatch.executor import StoreJob
+from bkctl.tikv.tikv import StoreClient
+
+if TYPE_CHECKING:
+    from bkctl.source.dask.host_pool import HostPool
+
+_PROBED_FILES = 8
+# Items share a job until it has this many bytes or items, because each job has a fixed cost.
+_JOB_BYTES, _JOB_ITEMS = 512 << 10, 64
+_A = TypeVar("_A")
+_R = TypeVar("_R")
+
+
+class Route(Struct, frozen=True):
+    """The way that a restore's data takes: through `hosts`, or else through this machine.
+
+    `reason` says why the hosts of --topology are not used.
+    """
+
+    hosts: tuple[str, ...] = ()
+    reason: str = ""
+
+
+class HostWork:
+    """Runs the jobs of one restore on the hosts."""
+
+    def __init__(
+        self, request: ClusterRequest, pool: HostPool, stores: StoreClient, layout: Layout
+    ) -> None:
+        self._request, self._pool, self._stores, self._layout = request, pool, stores, layout
+        self._pem = request.tls.read() if request.tls else None
+
+    @property
+    def target(self) -> Target:
+        """How the hosts reach the cluster."""
+        pd, rate = self._stores.pd, self._request.rate_limit
+        share = rate and max(1, rate // max(1, self._pool.agents))
+        return Target(
+            pd.members, pd.cluster_id, self._pem, self._layout, share, self._request.deadline
+        )
+
+    def run(
+        self, work: Callable[[Host, _A], _R], jobs: Iterable[tuple[bytes, _A]]
+    ) -> Generator[tuple[_A, _R], None, None]:
+        """Call a picklable function on the hosts, and yield each argument with its result.
+
+        A job is a raw user key in the cluster, near which it runs, and the argument. Results come
+        in any order. An error of a job is raised. If the iteration ends early, the hosts' workers
+        are stopped, so that nothing is written afterwards.
+        """
+        pool, storage, left = self._pool, self._request.what.storage, iter(jobs)
+        target = self.target
+        try:
+            while True:
+                while pool.has_room and (job := next(left, None)) is not None:
+                    own = HostJob(storage, target, work, job[1])
+                    pool.submit(StoreJob(0, "", run_host_job, own), self._stores_of(job[0]))
+                if not pool.busy:
+                    return
+                for event in pool.wait():
+                    if isinstance(event, JobLost):
+                        raise WorkerDiedError(f"a worker on a host died: {event.reason}")
+                    if isinstance(event, Emitted):
+                        yield event.job.job.argument, self._result(event)
+        finally:
+            if pool.busy:
+                pool.close()
+
+    def _result(self, event: Emitted) -> Any:
+        if isinstance(event.event, Refused):
+            raise event.event.as_error(f"host {self._pool.host_of(event.worker)}: ")
+        return event.event
+
+    def _stores_of(self, key: bytes) -> list[str]:
+        peers = self._stores.region_of(key).peers
+        return [self._stores.store(peer.store_id).address for peer in peers]
+
+
+def choose_route(
+    request: ClusterRequest,
+    plan: RestorePlan,
+    stores: StoreClient,
+    layout: Layout,
+    warn: Callable[[str], None],
+) -> tuple[Route, HostWork | None]:
+    """Return the way that the data takes, and the hosts' workers unless that is this machine."""
+    pool = request.hosts
+    if pool is None:
+        return Route(), None
+    work = HostWork(request, pool, stores, layout)
+    if plan.repairs is not None and any(plan.repairs.replacements):
+        reason = "the repaired copies of the damaged files are here"
+    elif problem := pool.keep_readers(request.what.storage, _probed_objects(plan)):
+        reason = f"no host can read the backup ({problem})"
+    elif problem := pool.keep(check_target, work.target):
+        reason = f"no host reaches the cluster ({problem})"
+    else:
+        return Route(pool.hosts), work
+    pool.close()
+    warn(f"the data passes through this machine, because {reason}")
+    return Route(reason=reason), None
+
+
+def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Sequence[_A]]:
+    """Group adjacent items, which are in key order, and yield groups from all over the key space.
+
+    Adjacent Regions can be on the same stores, so jobs in key order would leave the others idle.
+    """
+    starts, size = [0], 0
+    for end, item in enumerate(items, 1):
+        size += size_of(item)
+        if size >= _JOB_BYTES or end - starts[-1] >= _JOB_ITEMS or end == len(items):
+            starts.append(end)
+            size = 0
+    order = list(range(len(starts) - 1))
+    random.Random(0).shuffle(order)
+    return (items[starts[number] : starts[number + 1]] for number in order)
+
+
+def _probed_objects(plan: RestorePlan) -> list[str]:
+    """Return the objects by which a host shows that it has the backups, and not just their path."""
+    ends = plan.loaded.backups[0], plan.loaded.backups[-1]
+    step = max(1, len(plan.files) // _PROBED_FILES)
+    files = (each.object_name for each in islice(plan.files, 0, None, step))
+    return sorted({*(each.backup_dir.object_name(META_NAME) for each in ends), *files})

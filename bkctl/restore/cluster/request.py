@@ -1,0 +1,46 @@
+"""Defines the options of a restore into a running cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.restore.plan import RestoreRequest
+from bkctl.security import Tls
+
+if TYPE_CHECKING:
+    from bkctl.source.dask.host_pool import HostPool
+
+DEFAULT_REGION_SIZE = 96 << 20
+TIMEOUT_SECONDS = 120.0
+
+
+class ClusterRequest(Struct, frozen=True):
+    """The options of a restore into a running cluster.
+
+    - `what`: selects the backup and its keys; its target directory is ignored.
+    - `pd`: the address of the cluster's PD.
+    - `into_nonempty`: restore even if the cluster already has data in the key ranges.
+    - `resume`: continue an interrupted restore.
+    - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
+    - `rate_limit`: SST file bytes per second, regardless of the number of replicas.
+    - `region_size`: the approximate size in bytes to which Regions are split.
+    - `deadline`: how many seconds to retry a Region that rejects data.
+    - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
+    - `hosts`: the workers that load the data in place of this machine, if they can.
+    """
+
+    what: RestoreRequest
+    pd: str
+    tls: Tls | None = None
+    into_nonempty: bool = False
+    resume: bool = False
+    read_back: bool = False
+    rate_limit: int | None = None
+    region_size: int = DEFAULT_REGION_SIZE
+    deadline: float = TIMEOUT_SECONDS
+    work_dir: Path | None = None
+    disable_ttl: bool = False
+    hosts: HostPool | None = None

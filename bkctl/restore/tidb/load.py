@@ -1,0 +1,134 @@
+"""Loads the rows and indexes of a backup's tables into the tables that were created for them.
+
+The keys are cut into slices of about one Region. Workers rewrite each slice with the new IDs, on
+this machine or on the cluster's hosts, and the result is ingested.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from itertools import count, pairwise
+
+from msgspec import Struct
+
+from bkctl.maintain.check.file import WRITE
+from bkctl.process.folders import PrivateFolder
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_excerpt import Excerpts
+from bkctl.restore.cluster.hosts import HostWork, in_jobs
+from bkctl.restore.cluster.import_mode import undisturbed
+from bkctl.restore.cluster.ingest import loader_for
+from bkctl.restore.cluster.preflight import Layout, choose_split_keys
+from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.plan import RestorePlan
+from bkctl.restore.tidb.rewrite_pool import RewritePool
+from bkctl.restore.tidb.rewrite_worker import LocalSlice, Slice, SliceMade, load_slices
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.rewrite.id_mapping import MovedPart
+from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.tablecodec import table_prefix
+from bkctl.tikv.splitting import split_and_scatter
+from bkctl.tikv.tikv import StoreClient
+
+LAYOUT = Layout(API_V1, False, WRITE)
+
+OnLoaded = Callable[[Slice, SliceMade], None]
+"""Receives each slice once it is completely ingested, in the thread that runs the restore."""
+
+
+class Moving(Struct, frozen=True):
+    """One piece of a table to restore (its rows, or one index), and where that piece goes.
+
+    - `chosen`: the table in the backup.
+    - `made`: the definition of the table that was created for it in the cluster.
+    - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
+    - `number`: the position of `part` in the table's `moved_parts` list.
+    """
+
+    chosen: ChosenTable
+    made: Table
+    number: int
+    part: MovedPart
+
+
+_Span = tuple[Moving, KeyRange]
+
+
+class TableLoader(Struct, frozen=True):
+    """Loads tables with `workers`, which run on the hosts or on this machine."""
+
+    into: ClusterRequest
+    plan: RestorePlan
+    stores: StoreClient
+    workers: HostWork | RewritePool
+    warn: Callable[[str], None]
+
+    def load(
+        self,
+        parts: Sequence[Moving],
+        on_loaded: OnLoaded,
+        is_loaded: Callable[[Moving, KeyRange], bool] = lambda moving, keys: False,
+    ) -> None:
+        """Load `parts`, which are sorted by their new keys, except the slices that `is_loaded`.
+
+        It receives their key ranges as they are in the backup.
+        """
+        into, borders = self.into, choose_split_keys(self.plan, self.into.region_size)
+        spans = [span for span in _spans(parts, borders) if not is_loaded(*span)]
+        if not spans:
+            return
+        window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
+        excerpts = Excerpts(self.plan.loaded, into.what.cipher, self.plan.repairs)
+
+        def slice_of(span: _Span) -> Slice:
+            moving, keys = span
+            return Slice(excerpts.of(keys), moving.chosen.table, moving.made, moving.number)
+
+        with undisturbed(self.stores, into.pd, into.tls, (window,), self.warn):
+            split_and_scatter(self.stores, _split_keys(spans), self.warn)
+            if isinstance(self.workers, RewritePool):
+                self._load_here(self.workers, map(slice_of, spans), on_loaded)
+                return
+            jobs = (
+                (some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)])
+                for some in in_jobs(spans, lambda span: excerpts.of(span[1]).size)
+            )
+            with closing(self.workers.run(load_slices, jobs)) as results:
+                for slices, totals in results:
+                    for each, made in zip(slices, totals, strict=True):
+                        on_loaded(each, made)
+
+    def _load_here(self, pool: RewritePool, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
+        into, pd = self.into, self.stores.pd
+        with PrivateFolder("bkctl-restore-", into.work_dir) as folder:
+            jobs = (
+                LocalSlice(each, into.what.storage, pd.tso(), folder / f"{number:06d}")
+                for number, each in zip(count(), slices)
+            )
+            loader = loader_for(self.stores, LAYOUT, folder, into.rate_limit, into.deadline)
+            with pd.threads(into.what.jobs, "load") as threads:
+                pool.move(jobs, threads, loader.load_all, on_loaded)
+
+
+def _spans(parts: Sequence[Moving], borders: Sequence[bytes]) -> Iterator[_Span]:
+    """Cut each part's keys in the backup at the sorted `borders`."""
+    for moving in parts:
+        old = moving.part.old
+        inside = borders[bisect_right(borders, old.prefix) : bisect_left(borders, old.end)]
+        for start, end in pairwise((old.prefix, *inside, old.end)):
+            yield moving, KeyRange(start, end)
+
+
+def _split_keys(spans: Sequence[_Span]) -> list[bytes]:
+    """Return the keys at which Regions start: each new table, and each further slice of a part."""
+    return sorted(
+        {
+            table_prefix(moving.part.new.table_id)
+            if keys.start_key == moving.part.old.prefix
+            else moving.part.moved(keys.start_key)
+            for moving, keys in spans
+        }
+    )
