@@ -45,7 +45,7 @@ def sharing(
         path = folder / "tables"
         with temp_file_errors(folder):
             path.write_bytes(tables.encode())
-        context.executor.share_file(path)
+        context.workers.share_file(path)
 
         def specifier(**fields: Any) -> Specify:
             return lambda task: RowCheckTask(

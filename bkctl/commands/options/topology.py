@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -220,18 +221,20 @@ def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> fro
 
 
 def remote_workers(
-    cluster: RemoteCluster, storage: StorageSpec | None = None, required_modules: Sequence[str] = ()
+    cluster: RemoteCluster,
+    storage: StorageSpec | None = None,
+    required_modules: Sequence[str] = (),
+    other_storage: StorageSpec | None = None,
 ) -> AbstractContextManager[TopologyExecutor]:
     """Return a context manager that starts workers on the cluster's hosts, and stops them on exit.
 
-    `storage` is the storage that the hosts access, and `required_modules` are the optional
+    The hosts access `storage` and `other_storage`, and `required_modules` are the optional
     libraries that they need besides.
     """
     from bkctl.source.topology.executor import topology_executor
 
-    return topology_executor(
-        cluster, lambda message: log.warning("store_down", message), storage, required_modules
-    )
+    warn = partial(log.warning, "store_down")
+    return topology_executor(cluster, warn, storage, required_modules, other_storage)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.process import priority
 from bkctl.process.files.access import let_group_read
 from bkctl.process.open_files import raise_open_file_limit
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
@@ -41,6 +42,7 @@ class Numbered(Struct, frozen=True):
 
     number: int
     job: RangeJob | StoreJob
+    lowers_priority: bool = False
 
 
 def run_numbered(
@@ -56,6 +58,8 @@ def run_numbered(
     def emit_numbered(event: Any) -> None:
         emit((job.number, event))
 
+    if job.lowers_priority:
+        priority.lower()
     if isinstance(job.job, StoreJob):
         job.job.run(job.job.job, emit_numbered, cancelled)
         return None
@@ -125,7 +129,7 @@ class Agent:
         except OSError as e:
             self._refuse(number, describe_failure(e))
         else:
-            self._pool.submit(Numbered(number, job))
+            self._pool.submit(Numbered(number, job, self.store.lowers_priority))
 
     def _answer(self, request: Question) -> Any:
         try:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +25,7 @@ from bkctl.source.dask.sent_jobs import SentJobs, StorageFor, adapted
 from bkctl.source.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.worker.messages import RangeJob
+from bkctl.storage.base import Storage, map_concurrently
 from bkctl.storage.url import StorageSpec, open_storage
 
 CHECK_SECONDS = 45.0
@@ -57,8 +60,11 @@ class HostPool:
         storage_for: StorageFor,
         warn: Callable[[str], None],
         work_dir: Path | None = None,
+        *,
+        is_low_priority: bool = True,
     ) -> None:
         """Start the agents. Raise BkctlError if one cannot create a directory in `work_dir`."""
+        self._is_low_priority = is_low_priority
         self._scheduler, self._storage_for, self._warn = scheduler, storage_for, warn
         self._sent = SentJobs(scheduler)
         self._queue: JobQueue[RangeJob | StoreJob] = JobQueue()
@@ -85,7 +91,7 @@ class HostPool:
         agent = RemoteAgent(self._scheduler, worker, about, store, lambda: False)
         self._agents.append(agent)
         try:
-            agent.ask(WorkerStore.open_none, work_dir)
+            agent.ask(WorkerStore.open_none, work_dir, self._is_low_priority)
         except WorkerDiedError as e:
             self._agents.remove(agent)
             self._warn(f"{e}; continuing without this host")
@@ -120,6 +126,11 @@ class HostPool:
         """
         self._readable.add(spec)
         return self.keep(_check_storage, _StorageCheck(spec, _fingerprints(spec, names)))
+
+    def is_reader(self, worker: DaskWorker, spec: StorageSpec) -> bool:
+        """Return whether `keep_readers` has shown that a worker's host can open a storage."""
+        addresses = (agent.worker.address for agent in self._agents)
+        return spec in self._readable and worker.address in addresses
 
     def keep(self, check: Callable[[Any], None], argument: Any) -> str:
         """Call a picklable function on every host, and leave out those where it raises BkctlError.
@@ -163,6 +174,17 @@ class HostPool:
     def has_room(self) -> bool:
         """Whether more queued jobs would help each host to find jobs that are near it."""
         return len(self._queue) < self.jobs_in(0) * _QUEUED_PER_WORKER
+
+    def share_file(self, path: Path) -> None:
+        """Send a copy of the file to the hosts, in place of any earlier shared file."""
+        content = path.read_bytes()
+
+        def send(agent: RemoteAgent) -> None:
+            # The job that is sent next reports the loss, and is repeated elsewhere.
+            with contextlib.suppress(WorkerDiedError):
+                agent.ask(WorkerStore.receive_file, path, content)
+
+        map_concurrently(send, self._agents)
 
     def jobs_in(self, view: int) -> int:
         return max(1, sum(agent.slots for agent in self._agents))
@@ -296,11 +318,20 @@ def _check_storage(check: _StorageCheck) -> None:
 
 def _fingerprints(spec: StorageSpec, names: Sequence[str]) -> dict[str, bytes]:
     """Return a digest of each object's size and last bytes, or b"" if it does not exist."""
-    found = dict.fromkeys(names, b"")
     with open_storage(spec) as storage:
-        for name in names:
-            if storage.stat(name) is not None:
-                with storage.open(name) as reader:
-                    tail = reader.read_at(max(0, reader.size - _TAIL), _TAIL)
-                    found[name] = hashlib.sha256(b"%d %b" % (reader.size, tail)).digest()
-    return found
+        digests = map_concurrently(partial(_fingerprint, spec, storage), names)
+    return dict(zip(names, digests, strict=True))
+
+
+def _fingerprint(spec: StorageSpec, storage: Storage, name: str) -> bytes:
+    if storage.stat(name) is None:
+        return b""
+    changed_ns = 0
+    if spec.scheme == "local":
+        # A host may have a copy of the directory, which can be incomplete or differ in its damage.
+        # Copying cannot preserve a file's ctime. A file of the overlay is not in the directory.
+        with contextlib.suppress(OSError):
+            changed_ns = Path(spec.path, name).stat().st_ctime_ns
+    with storage.open(name) as reader:
+        tail = reader.read_at(max(0, reader.size - _TAIL), _TAIL)
+        return hashlib.sha256(b"%d %d %b" % (reader.size, changed_ns, tail)).digest()

@@ -21,7 +21,7 @@ from bkctl.errors import CorruptionError, WorkerDiedError
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
-from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
+from bkctl.process.folders import PrivateFolder, refuse_work_dir_in, temp_file_errors
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch import unchanged_files as changes
@@ -76,6 +76,8 @@ class WorkerStore:
         self._held = ExitStack()
         self._staging: Path | None = None
         self._place = ""
+        # Set only without a store, because a store snapshot has its own policy for its readers.
+        self.lowers_priority = False
         self._folder: Path | None = None
         self._received: dict[Path, Path] = {}
         self._tasks: tuple[BackupTask, BackupTask] | None = None
@@ -100,8 +102,9 @@ class WorkerStore:
         self._held.callback(self._source.close)
         return self._facts()
 
-    def open_none(self, work_dir: Path | None) -> None:
+    def open_none(self, work_dir: Path | None, is_low_priority: bool) -> None:
         """Prepare for jobs that read no store, and create a temporary directory for them."""
+        self.lowers_priority = is_low_priority
         self._folder = self._held.enter_context(PrivateFolder("bkctl-staging-", work_dir))
 
     def has_store_files(self, path: Path) -> bool:
@@ -239,7 +242,15 @@ class WorkerStore:
 
     def receive_file(self, path: Path, content: bytes) -> None:
         """Keep a copy of the coordinator's file `path`, for tasks that refer to that path."""
-        self._received[path] = self._source.add_file(f"shared-{uuid4().hex}", [content])
+        name = f"shared-{uuid4().hex}"
+        if self._folder is None:
+            self._received[path] = self._source.add_file(name, [content])
+            return
+        with temp_file_errors(self._folder):
+            for earlier in self._received.values():
+                earlier.unlink()
+            self._received = {path: self._folder / name}
+            self._received[path].write_bytes(content)
 
     def localise(self, job: RangeJob | StoreJob) -> RangeJob | StoreJob:
         """Return a copy of a backup job whose paths are valid on this machine.
@@ -259,6 +270,12 @@ class WorkerStore:
         return structs.replace(job, task=self._tasks[1])
 
     def _local_task(self, task: BackupTask, number: int) -> BackupTask:
+        copies: dict[str, Any] = {
+            name: self._received[value]
+            for name, value in structs.asdict(task).items()
+            if isinstance(value, Path) and value in self._received
+        }
+        task = structs.replace(task, **copies)
         if self._folder is not None:
             return self._writing_here(task, self._folder, self._folder)
         source = self._source
@@ -274,12 +291,7 @@ class WorkerStore:
             from bkctl.codec.cipher import random_cipher
 
             task = structs.replace(task, staging_cipher=random_cipher())
-        copies: dict[str, Any] = {
-            name: self._received[value]
-            for name, value in structs.asdict(task).items()
-            if isinstance(value, Path) and value in self._received
-        }
-        task = structs.replace(task, views=views, **copies)
+        task = structs.replace(task, views=views)
         return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
 
     def _writing_here(self, task: BackupTask, own: Path, work_dir: Path | None) -> BackupTask:

@@ -74,6 +74,9 @@ class Runner(Protocol):
 class Workers(Runner, Protocol):
     """A `Runner` that says how many jobs it can run. A backup chain counts as the store 0."""
 
+    def share_file(self, path: Path) -> None:
+        """Make a file of this machine available to the tasks that have its path in a field."""
+
     def jobs_in(self, view: int) -> int:
         """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
 
@@ -96,9 +99,6 @@ class Executor(Workers, Protocol):
 
     reaches_local_files: bool
     """Whether the workers can write to any directory of this machine."""
-
-    def share_file(self, path: Path) -> None:
-        """Make a file of this machine available to the tasks that have its path in a field."""
 
     def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
         """Create a temporary file for the tasks that have the returned path in a field.

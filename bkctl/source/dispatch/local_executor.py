@@ -200,7 +200,10 @@ class LocalExecutor:
 
 
 @contextlib.contextmanager
-def backup_workers(count: int) -> Iterator[LocalExecutor]:
-    """Start `count` worker processes, yield an executor for them, and stop them on exit."""
-    with range_workers(count) as pool:
+def backup_workers(count: int, *, starts_now: bool = True) -> Iterator[LocalExecutor]:
+    """Yield an executor for `count` worker processes, and stop them on exit.
+
+    Without `starts_now`, they start only when they get jobs.
+    """
+    with range_workers(count if starts_now else 0) as pool:
         yield LocalExecutor(pool, count)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange, Plan
     from bkctl.repository.backup_dir.report_replica import ReplicaNote
     from bkctl.repository.backupmeta.key_set import UncoveredKeys
-    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.dispatch.executor import Executor, Workers
     from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.key_coverage import Cover
     from bkctl.source.model.request import SourceRequest
@@ -37,6 +37,7 @@ class RunContext(Struct, frozen=True):
     - `is_cancelled`: returns true once the command should stop.
     - `notify`: receives informational messages and warnings for the user.
     - `numbers`: numbers the ranges across all retries, because an export names files after them.
+    - `hosts`: the workers that read a backup chain in place of those of `executor`.
     """
 
     executor: Executor
@@ -44,6 +45,12 @@ class RunContext(Struct, frozen=True):
     is_cancelled: Callable[[], bool]
     notify: Callable[[str], None] = lambda message: None
     numbers: Iterator[int] = field(default_factory=count)
+    hosts: Workers | None = None
+
+    @property
+    def workers(self) -> Workers:
+        """The workers that scan the source."""
+        return self.executor if self.hosts is None else self.hosts
 
 
 class Reading(Struct, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ from bkctl.tidb.tablecodec import META, table_of
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.meta import BackupFile
+    from bkctl.repository.catalog.loaded_chain import LoadedBackup
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.source.dispatch.range_failure import RangeFailure
@@ -44,6 +45,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
     - `files`: the chain's files, from which sizes are estimated.
     - `jobs`, `piece_size`: large ranges are split for this many workers, into pieces of at least
       this many bytes. With one job, the ranges are read as they are.
+    - `backups`: the chain's metadata, with which other hosts' access to it is checked.
     """
 
     ref: ChainRef
@@ -57,6 +59,13 @@ class PlannedChain(Struct, frozen=True, dict=True):
     jobs: int = 1
     piece_size: int = MIN_PIECE_SIZE
     work_dir: Path | None = None
+    backups: Sequence[LoadedBackup] = ()
+
+    @property
+    def has_local_copies(self) -> bool:
+        """Whether repaired copies, which only this machine has, replace some damaged files."""
+        backups = () if self.ref.repairs is None else self.ref.repairs.replacements
+        return any(copy is not None for each in backups for copy in each.values())
 
     def size_of(self, brange: BackupRange) -> int:
         return self._sizes.of(brange)
@@ -64,7 +73,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
     def scan(self, output: Output, finished: Iterable[Span], context: RunContext) -> RunResult:
         left = subtract_spans(self.ranges, finished)
         ranges = balance(left, self._live_files, self.jobs, self.piece_size)
-        executor, listener = context.executor, context.listener
+        executor, listener = context.workers, context.listener
         with output.staging(self.work_dir) as staging:
             task = output.specify(self._task(output, staging))
             listener.started(len(ranges), None, executor.staff(len(ranges)))
@@ -146,6 +155,7 @@ def plan_chain(
         [UncoveredKeys(each.keys, 0, each.reason) for each in lost],
         [UncoveredKeys(each.keys, 0, each.reason) for each in uncertain],
         [UncoveredKeys(each.keys, 0, each.reason) for each in omitted],
+        backups=reader.chain.backups,
     )
 
 

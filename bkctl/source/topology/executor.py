@@ -89,6 +89,7 @@ class TopologyExecutor(DaskExecutor):
         self._relay, self._warn = relay, warn
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
+        self._pool: HostPool | None = None
 
     def among(self, cluster: RemoteCluster) -> TopologyExecutor:
         """Return a new executor on the same hosts, for only the stores of `cluster`."""
@@ -97,10 +98,19 @@ class TopologyExecutor(DaskExecutor):
             raise SourceError("none of the stores' hosts can be reached; check the hosts")
         return TopologyExecutor(self._scheduler, stores, self._relay, self._warn, self._quorum_hint)
 
-    def without_stores(self, work_dir: Path | None) -> contextlib.closing[HostPool]:
+    def without_stores(
+        self, work_dir: Path | None, *, is_low_priority: bool = True
+    ) -> contextlib.closing[HostPool]:
         """Start workers on the same hosts for jobs that read no store, until the block ends."""
-        pool = HostPool(self._scheduler, self._stores, self._storage_for, self._warn, work_dir)
-        return contextlib.closing(pool)
+        self._pool = HostPool(
+            self._scheduler,
+            self._stores,
+            self._storage_for,
+            self._warn,
+            work_dir,
+            is_low_priority=is_low_priority,
+        )
+        return contextlib.closing(self._pool)
 
     def on_each_store(
         self,
@@ -143,7 +153,8 @@ class TopologyExecutor(DaskExecutor):
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
     ) -> StorageSpec:
-        if spec.scheme != "local" and not spec.overlay:
+        is_read = staging is None and self._pool and self._pool.is_reader(agent.worker, spec)
+        if (spec.scheme != "local" or is_read) and not spec.overlay:
             return spec
         key = agent.worker.address, spec, staging
         if key not in self._specs:
@@ -175,11 +186,12 @@ def topology_executor(
     warn: Callable[[str], None],
     storage: StorageSpec | None = None,
     required_modules: Sequence[str] = (),
+    other_storage: StorageSpec | None = None,
 ) -> Iterator[TopologyExecutor]:
     """Start temporary workers on the cluster's hosts, and yield an executor that uses them.
 
-    `warn` is called for each host or store that is left out. `storage` is the storage that the
-    hosts will access, and `required_modules` are further optional libraries that they need. Raise
+    `warn` is called for each host or store that is left out. The hosts will access `storage` and
+    `other_storage`, and `required_modules` are further optional libraries that they need. Raise
     UsageError if a host is not set up correctly, and BkctlError if all hosts are down.
     """
     import_dask("--topology", has_web_pages=False)
@@ -188,7 +200,8 @@ def topology_executor(
         from bkctl.source.topology.ssh import SshClient
     except ImportError:
         raise missing_library("--topology", "asyncssh>=2.19") from None
-    hosts, scheme = cluster.topology.hosts, "" if storage is None else storage.scheme
+    hosts = cluster.topology.hosts
+    schemes = sorted({each.scheme for each in (storage, other_storage) if each is not None})
     pairs = [(host, instance) for host in hosts for instance in host.instances]
     stores = {pair: _store(number, *pair) for number, pair in enumerate(pairs, 1)}
 
@@ -197,13 +210,14 @@ def topology_executor(
         jobs = max(1, min(cluster.jobs or default, 4 * cores))
         return {f"{RESOURCE}{stores[host, each].id}": jobs for each in host.instances}
 
-    variables = _VARIABLES_BY_SCHEME.get(scheme, "").split()
+    variables = [name for each in schemes for name in _VARIABLES_BY_SCHEME.get(each, "").split()]
+    modules = [name for each in schemes for name in _MODULES_BY_SCHEME.get(each, ())]
     with contextlib.ExitStack() as stack:
         relay = stack.enter_context(RelayServer())
         request = DeploymentRequest(
             hosts,
             SshClient.load(cluster.login),
-            ("distributed", *_MODULES_BY_SCHEME.get(scheme, ()), *required_modules),
+            ("distributed", *modules, *required_modules),
             resources,
             {name: os.environ[name] for name in variables if name in os.environ},
             cluster.work_dir,
