@@ -57,6 +57,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import Content, KeyRange
 from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.dispatch.dispatcher import RunResult
@@ -245,9 +246,7 @@ def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) ->
     _warn_of_damaged_schemas(source, found)
     with source.schemas(found, job.scope.end_ts, may_omit=request.skips_damaged) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
-    # Narrow the key range too, so that this is not mistaken for a backup of all keys.
-    window = keys.ranges[0].start_key, keys.ranges[-1].end_key
-    return structs.replace(job.scope, keys=keys, start_key=window[0], end_key=window[1])
+    return structs.replace(job.scope, keys=keys)
 
 
 def _warn_of_damaged_schemas(source: StoreSource, found: CheckedPlan) -> None:
@@ -338,8 +337,9 @@ def build_backup_identity(
     """
     cf = scope.family if scope.is_raw else ""
     key_check = request.cipher.check_value if request.cipher else ""
+    tables = join_rules(request.filter_rules)
     return BackupIdentity(
-        store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check
+        store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check, tables
     )
 
 

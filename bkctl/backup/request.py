@@ -76,13 +76,16 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
             check_new_name(self.name)
         if self.incremental and self.scope.start_ts:
             raise UsageError("--incremental cannot be used with --start-ts; remove one of them")
-        if self.tables is not None and (
-            self.scope.is_raw or self.incremental or self.scope.start_ts
-        ):
+        if self.tables is not None and self.scope.is_raw:
             raise UsageError(
-                "--filter works only for full backups of transactional data; remove "
-                "--filter, or remove --raw, --incremental and --start-ts"
+                "--filter cannot be used with --raw, because RawKV data has no tables; remove one "
+                "of them"
             )
+
+    @property
+    def filter_rules(self) -> tuple[str, ...]:
+        """The rules of `tables` as the backup records them; empty without a filter."""
+        return () if self.tables is None else self.tables.recorded
 
 
 def check_salvage(request: BackupRequest, *, is_part: bool) -> None:

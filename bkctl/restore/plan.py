@@ -91,7 +91,8 @@ class RestorePlan(Struct, frozen=True):
     - `findings`: corruption found in the backups.
     - `damaged_newer`: the names of corrupt backups that may be newer than the selected one.
     - `holes`: the key ranges for which the backup chain is incomplete.
-    - `uncovered`: the key ranges that the chain never covered.
+    - `uncovered`: the key ranges that the chain never covered. Those that its table filter
+      excluded count only if the restore's own filter selects them.
     - `limited_to`: the key range that the backups were limited to, if any.
     - `is_held`: the target directory is already up to date.
     - `warnings`: messages about other backups that were skipped in favor of this chain.
@@ -232,7 +233,7 @@ def make_restore_plan(
         schemas,
         catalog.passed_over(chain, request.name, request.at, store_id=store_id),
         holes,
-        coverage.uncovered & requested,
+        (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
         warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
         lost=tuple(lost),

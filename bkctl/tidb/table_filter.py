@@ -12,8 +12,10 @@ Source: TiDB's table-filter package.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Callable, Iterable
+from itertools import dropwhile, groupby
 from pathlib import Path
 
 from msgspec import Struct
@@ -22,22 +24,27 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 
 _MAX_FILE_BYTES = 1 << 20
+_MAX_RECORDED_CHARACTERS = 8 << 10
+_HASH_COMMENT = "# sha256:"
 _REGEX = re.compile(r"/((?:\\.|[^/])+)/")
 _QUOTED = {quote: re.compile(f"{quote}((?:{quote}{quote}|[^{quote}])+){quote}") for quote in '"`'}
 _CLASS = re.compile(r"\[(!?)((?:\\[^0-9a-zA-Z]|[^\\\]])+)\]")
 _PLAIN = re.compile(r"[0-9a-zA-Z$_]|[^\x00-\x7f]")
+_WILDCARD_PART = re.compile(rf"(?s:{_CLASS.pattern}|\\.|.)")
 
 
 class _Rule(Struct, frozen=True):
     """One table filter rule, with a pattern for the database name and one for the table name.
 
-    A table that matches both is included if `takes` is True, and excluded otherwise.
+    A table that matches both is included if `takes` is True, and excluded otherwise. `text` is the
+    rule as the user wrote it, and `normal` has the same spelling for equivalent names.
     """
 
     database: re.Pattern[str]
     table: re.Pattern[str]
     takes: bool
     text: str
+    normal: str
 
     def fits(self, database: str, table: str) -> bool:
         return bool(self.database.search(database) and self.table.search(table))
@@ -70,6 +77,33 @@ class TableFilter(Struct, frozen=True):
             else:
                 rules += _parse(stripped, f"--filter {text!a}")
         return cls(tuple(rules), texts, on_unused)
+
+    @classmethod
+    def of_recorded(cls, recorded: Iterable[str]) -> TableFilter | None:
+        """Return the filter that a backup has recorded, or None if its rules are not available."""
+        texts = tuple(recorded)
+        if not texts or any(text.lstrip(" \t").startswith("@") for text in texts):
+            return None
+        try:
+            return cls.parse(texts)
+        except UsageError:
+            return None
+
+    @property
+    def recorded(self) -> tuple[str, ...]:
+        """The rules as a backup records them, which identify the filter.
+
+        They do not depend on case, quotes, comments, repetitions, the use of a file, or the order
+        of adjacent rules of one kind. A long list is recorded as it was specified, with its hash.
+        """
+        effective = dropwhile(lambda rule: not rule.takes, self.rules)
+        runs = groupby(effective, lambda rule: rule.takes)
+        rules = tuple(text for _, run in runs for text in sorted({rule.normal for rule in run}))
+        if 0 < sum(map(len, rules)) <= _MAX_RECORDED_CHARACTERS:
+            return rules
+        digest = hashlib.sha256(ascii(rules).encode()).hexdigest()
+        specified = (text for text in self.texts if not text.startswith(_HASH_COMMENT))
+        return *specified, _HASH_COMMENT + digest
 
     def takes(self, database: str, table: str) -> bool:
         """Return whether the filter selects a table; the last matching rule decides."""
@@ -127,8 +161,9 @@ def _parse(text: str, where: str) -> list[_Rule]:
     if not text or text.startswith("#"):
         return []
     takes = not text.startswith("!")
-    rest = text if takes else text[1:]
-    database, rest = _pattern(rest, where)
+    names = text if takes else text[1:]
+    database, rest = _pattern(names, where)
+    dot = len(names) - len(rest)
     if not rest.startswith("."):
         raise UsageError(f"{where}: a dot is missing between database and table; write db.table")
     table, rest = _pattern(rest[1:], where)
@@ -137,7 +172,28 @@ def _parse(text: str, where: str) -> list[_Rule]:
             f"{where}: {rest!a} is left over after the table name in this filter rule; write the "
             "rule as db.table"
         )
-    return [_Rule(database, table, takes, text)]
+    normal = f"{'' if takes else '!'}{_normalized(names[:dot])}.{_normalized(names[dot + 1 :])}"
+    return [_Rule(database, table, takes, text, normal)]
+
+
+def _normalized(pattern: str) -> str:
+    """Return a valid name pattern in lower case, with quotes only if the name needs them."""
+    if pattern[0] == "/":
+        return pattern
+    if (quote := pattern[0]) in _QUOTED:
+        name = pattern[1:-1].replace(quote * 2, quote)
+    else:
+        parts = [found[0] for found in _WILDCARD_PART.finditer(pattern)]
+        if any(part[0] in "*?[" for part in parts):
+            return "".join(map(_lower, parts))
+        name = "".join(part[-1] for part in parts)
+    name = "".join(map(_lower, name))
+    return name if all(map(_PLAIN.match, name)) else f"`{name.replace('`', '``')}`"
+
+
+def _lower(part: str) -> str:
+    """Return a single letter in lower case, and anything else unchanged."""
+    return lower if len(lower := part.lower()) == 1 else part
 
 
 def _pattern(text: str, where: str) -> tuple[re.Pattern[str], str]:

@@ -77,3 +77,29 @@ def test_rules_can_be_read_from_a_file(tmp_path: Path) -> None:
     rules.write_text(f"@{rules}\n")
     with pytest.raises(UsageError, match="line 1"):
         TableFilter.parse([f"@{rules}"])
+
+
+@pytest.mark.parametrize(
+    ("rules", "recorded"),
+    [
+        (["!a.b", " Shop.* ", "# note", "`shop`.*", '"CRM".T'], ("crm.t", "shop.*")),
+        (["a.*", "!a.y", "!a.x", "a.x"], ("a.*", "!a.x", "!a.y", "a.x")),
+        ([r"A\-b.`c``D `", '"*".?X[A-z]'], ("`*`.?x[A-z]", "`a-b`.`c``d `")),
+        ([r"/^\D.x/.T\.*"], (r"/^\D.x/.t\.*",)),
+    ],
+)
+def test_equivalent_filters_are_recorded_alike(rules, recorded):
+    assert TableFilter.parse(rules).recorded == recorded
+    assert TableFilter.of_recorded(recorded).recorded == recorded
+
+
+def test_filter_file_is_recorded_by_its_rules(tmp_path):
+    path, seen = tmp_path / "rules", set()
+    path.write_text("b.*\na.*\n")
+    assert TableFilter.parse([f"@{path}"]).recorded == ("a.*", "b.*")
+    for last in "xy":
+        path.write_text("".join(f"a.{'t' * 500}{n}\n" for n in range(20)) + f"a.{last}")
+        seen.add(recorded := TableFilter.parse([f"@{path}"]).recorded)
+        assert (len(recorded), TableFilter.of_recorded(recorded)) == (2, None)
+        assert TableFilter.parse(recorded).recorded == recorded
+    assert len(seen) == 2

@@ -75,6 +75,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         base_end_ts=job.base.start_ts if job.base.name else 0,
         base_sha256=job.base.sha256,
         note=job.base.note,
+        filter=request.filter_rules,
         covered=covered,
         contents=_contents(job, read, result),
         complete_through=complete_through,

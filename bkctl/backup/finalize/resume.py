@@ -18,7 +18,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
-from bkctl.repository.catalog.summary import parse_claim, settings_in
+from bkctl.repository.catalog.summary import parse_claim, settings_in, with_requested_range
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.source.scan.checkpoints import is_of_any_base
@@ -74,7 +74,7 @@ def build_resume_settings(
         "compression_level": request.compression.level,
         "sst_max_size": request.sst_max_size,
         **({_BASE: base} if base else {}),
-        **({"filter": list(request.tables.texts)} if request.tables is not None else {}),
+        **({"filter": list(rules)} if (rules := request.filter_rules) else {}),
         **request.compared,
         **cipher_settings(request.cipher),
     }
@@ -116,6 +116,7 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
             f"{backup_dir.where} was not started by bkctl and cannot be resumed; start a new "
             "backup with a different --name"
         )
+    settings, recorded = with_requested_range(settings), with_requested_range(recorded)
     takes_any_base = is_of_any_base(claim)
     for name in dict.fromkeys([*settings, *recorded]):
         if name == _BASE and takes_any_base:

@@ -2,7 +2,8 @@
 
 The same data means the same store of the same cluster, the same mode and the same key range. If the
 repository has only backups of other data, that is an error rather than a silent full backup. The
-exception is backups of the cluster's other stores, because each store has its own chain.
+exceptions are backups of the cluster's other stores, and those with another table filter or
+encryption key, because each of these has its own chain.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class BackupIdentity(Struct, frozen=True):
     range.
 
     An ID is 0 if it is unknown. `mode` is txn or raw, and `cf` is the column family of RawKV data.
-    `key_check` identifies the encryption key. `key_check` and `api_version` must be the same
-    throughout a backup chain.
+    `key_check` identifies the encryption key. `tables` is the table filter, or empty without one.
+    These two and `api_version` must be the same throughout a backup chain.
     """
 
     store_id: int
@@ -44,6 +45,7 @@ class BackupIdentity(Struct, frozen=True):
     cf: str = ""
     api_version: int = API_V1
     key_check: str = ""
+    tables: str = ""
 
     @property
     def has_plain_keys(self) -> bool:
@@ -65,7 +67,7 @@ def find_base(
 
     The result has an empty name if a full backup must be taken instead, for example because:
 
-    - all earlier backups are of other stores or of selected tables, or use another encryption key;
+    - all earlier backups are of other stores, or have another table filter or encryption key;
     - no backup has a recovery point (a time up to which it has all writes) before `end_ts`;
     - the full backup that starts the chain is at least `full_every` seconds old.
 
@@ -83,10 +85,8 @@ def find_base(
         and not _is_unrelated(backup, subject)
     ]
     if not complete:
-        encryption_note = _describe_other_encryption(catalog, subject)
-        return Base(
-            0, "", f"a full backup, because there is no earlier backup{encryption_note} to build on"
-        )
+        kind = _describe_missing_kind(catalog, subject)
+        return Base(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
     same_data = [backup for backup in complete if _find_difference(backup, subject) is None]
     if not same_data:
         raise _no_base_error(storage, complete, subject)
@@ -171,7 +171,9 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
     same = [
         backup
         for backup in _read_catalog(storage).backups
-        if backup.is_whole and not backup.facts.tables and _find_difference(backup, subject) is None
+        if backup.is_whole
+        and backup.facts.tables in ("", subject.tables)
+        and _find_difference(backup, subject) is None
     ]
     return _with_reached(storage, base, same) if same else base
 
@@ -243,7 +245,7 @@ def find_base_of_window(
         backup
         for backup in catalog.backups
         if backup.is_whole
-        and not backup.facts.tables
+        and backup.facts.tables == subject.tables
         and backup.facts.key_check in ("", subject.key_check)  # It cannot be read with another key.
         and _find_difference(backup, subject) is None
         and not catalog.chains.is_orphan(backup)
@@ -284,7 +286,7 @@ def find_unfinished(
     same = [
         backup
         for backup, claim in unfinished
-        if (claim.mode, claim.start_ts) == (subject.mode, start_ts)
+        if (claim.mode, claim.start_ts, claim.tables) == (subject.mode, start_ts, subject.tables)
         and (claim.store_id, claim.cluster_id, claim.window)
         == (subject.store_id, subject.cluster_id, subject.window)
     ]
@@ -305,19 +307,22 @@ def _start_order(backup: BackupSummary) -> tuple[str, str]:
 def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
     """Return whether `backup` cannot be the base of an incremental backup of `subject`.
 
-    This checks only whether `backup` is limited to some tables, or uses another encryption key.
+    This checks only whether `backup` has another table filter or encryption key.
     """
     facts = backup.facts
-    return bool(facts.tables) or facts.key_check != subject.key_check
+    return facts.tables != subject.tables or facts.key_check != subject.key_check
 
 
-def _describe_other_encryption(catalog: Catalog, subject: BackupIdentity) -> str:
+def _describe_missing_kind(catalog: Catalog, subject: BackupIdentity) -> str:
     """Return words to append to the message that no earlier backup exists.
 
-    They are " with this encryption" if a complete backup uses another encryption key. Otherwise the
+    They say whether the complete backups have another table filter or encryption key. Otherwise the
     result is empty.
     """
-    keys = {backup.facts.key_check for backup in catalog.backups if backup.is_whole}
+    others = [backup.facts for backup in catalog.backups if backup.is_whole]
+    keys = {facts.key_check for facts in others if facts.tables == subject.tables}
+    if others and not keys:
+        return " of the same selection of tables" if subject.tables else " of all tables"
     return " with this encryption" if keys - {subject.key_check} else ""
 
 

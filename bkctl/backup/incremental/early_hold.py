@@ -49,11 +49,13 @@ def _base_timestamps(catalog: Catalog, request: BackupRequest, cluster_id: int) 
     if not (request.incremental or request.start_by_clock):
         return
     latest = request.scope.end_ts if request.incremental else request.scope.start_ts
+    rules = request.filter_rules
     newest: dict[object, int] = {}
     for backup in catalog.backups:
         facts = backup.facts
-        if backup.is_whole and facts.cluster_id == cluster_id and (facts.end_ts or 0) <= latest:
-            data = facts.store_id, facts.mode, facts.window, facts.tables, facts.key_check
+        is_alike = (facts.cluster_id, facts.filter_rules) == (cluster_id, rules)
+        if backup.is_whole and is_alike and (facts.end_ts or 0) <= latest:
+            data = facts.store_id, facts.mode, facts.window, facts.key_check
             newest[data] = max(newest.get(data, 0), facts.end_ts or 0)
     yield from newest.values()
 
@@ -64,6 +66,7 @@ def _unfinished_timestamps(
     """Yield the start and end timestamps of the unfinished backups that this run may continue."""
     if not (request.resume_newest or in_round):
         return
+    rules = request.filter_rules
     claims = [
         backup.claim
         for backup in catalog.backups
@@ -71,6 +74,7 @@ def _unfinished_timestamps(
         and backup.claim is not None
         and (backup.claim.cluster_id, backup.claim.is_parted) == (cluster_id, in_round)
         and request.name in (None, backup.name)
+        and backup.claim.filter_rules == rules
     ]
     claims.sort(key=lambda claim: claim.started_at)
     for claim in {(each.store_id, each.mode, each.window): each for each in claims}.values():

@@ -86,7 +86,7 @@ def find_rounds(
     found = zip(folders, map_concurrently(find_round_settings, folders), strict=True)
     rounds = [(folder, settings) for folder, settings in found if settings is not None]
     scope = request.scope.checked_of(ident.api_version, request.source.path)
-    tables = () if request.tables is None else tuple(request.tables.texts)
+    tables = request.filter_rules
     own = ident.cluster_id, scope.mode, scope.window, tables, scope.family if scope.is_raw else ""
     # The closing times do not give the order, because each round can have its own --wait.
     for folder, each in sorted(rounds, key=lambda pair: -pair[1].end_ts):

@@ -317,7 +317,7 @@ def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | N
 
     while (keys := part.folder.read_table_keys()) is None:
         finished = read_finished(part.folder, part.quorum, ranges, False, is_meta)
-        keys = record_table_keys(job.request, part.folder, list(filter(is_meta, finished)))
+        keys = record_table_keys(job, part.folder, list(filter(is_meta, finished)))
         if keys is not None or not waiting.pause():
             break
     return keys

@@ -44,6 +44,7 @@ from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
+from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.model.base import Base
@@ -54,6 +55,7 @@ from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.source.scan.outcome import uncovered_to_errors
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.table_filter import TableFilter
 
 _LOCK_ADVICE = (
     "; run bkctl backup --part for that store again after the lock's transaction has ended; if "
@@ -268,6 +270,7 @@ class _Sealing:
             settings.mode,
             api_version=states[0].ident.api_version if states else API_V1,
             key_check=str(settings.all.get(KEY_CHECK_SETTING, "")),
+            tables=join_rules(settings.tables),
         )
         try:
             base = find_base(self._folder.storage, subject, settings.end_ts)
@@ -368,6 +371,7 @@ class _Sealing:
             base=settings.base,
             base_end_ts=base.start_ts if base.name else 0,
             base_sha256=base.sha256,
+            filter=settings.tables,
         )
         if quorum is None or plan is None or cover is None or gathered is None:
             return report
@@ -500,7 +504,11 @@ class _Sealing:
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
         if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
             meta, notes = with_schemas(
-                self._folder.backup_dir, meta, report.covered or (), notify=self._notify
+                self._folder.backup_dir,
+                meta,
+                report.covered or (),
+                wanted=TableFilter.of_recorded(settings.tables),
+                notify=self._notify,
             )
             report = structs.replace(report, notes=(*report.notes, *notes))
         warnings = list(self._describe_store_problems(quorum))

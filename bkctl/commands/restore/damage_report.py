@@ -41,6 +41,13 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
             "use another backup for them"
         )
         log.warning("gaps", message, gaps=len(uncovered.ranges))
+    if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
+        newest = plan.chain[-1]
+        log.warning(
+            "limited",
+            f"backup {newest.name} has only {newest.facts.scope.describe()}; restore other tables "
+            "from another backup if you need them",
+        )
 
 
 def advise_skip_damaged(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:

@@ -17,11 +17,12 @@ from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
+from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.scan.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import TablePart, table_of
@@ -53,6 +54,10 @@ class ChainContents(Contents):
             read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
             schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
         is_own = not is_raw and request.borrowed is None
+        # Without a filter of its own, an export has the tables that the backup's filter selected.
+        self._excluded = reader.coverage.excluded if is_own and request.tables is None else NO_KEYS
+        if self._excluded:
+            schemas = _without_tables(schemas, self._excluded)
         damaged_schemas = reader.damaged(SCHEMA_KEYS) if is_own and schemas.databases else []
         if lost_schemas or damaged_schemas:
             schemas = replace(schemas, may_lack_tables=True)
@@ -68,6 +73,9 @@ class ChainContents(Contents):
         )
         self.schemas, self.backups = schemas, reader.backups
         self.notes = [*reader.all_warnings, *self._gaps(reader)]
+        if self._excluded:
+            scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
+            self.notes.append(f"backup {reader.backups[-1]} has only {scope.describe()}")
         unknown = (
             Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
             for each in lost_schemas
@@ -102,7 +110,7 @@ class ChainContents(Contents):
 
         Raise UsageError instead, unless `--allow-gaps` is set.
         """
-        wanted = self.tables.keys & reader.coverage.scope
+        wanted = (self.tables.keys & reader.coverage.scope) - self._excluded
         if reader.newest[1].is_raw_kv:
             # RawKV data has no tables that could reach beyond the backup's own key range.
             wanted &= reader.chain.links[-1].window
@@ -145,6 +153,14 @@ def chain_contents(
             else contextlib.nullcontext()
         ) as salvage:
             yield ChainContents(spec, reader, request, salvage)
+
+
+def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:
+    """Return the schemas without the tables in `excluded`, and the databases that have no other."""
+    tables = tuple(each for each in schemas.tables if not is_excluded(each, excluded))
+    used = {each.database.id for each in tables}
+    databases = tuple(each for each in schemas.databases if each.id in used or each.is_system)
+    return replace(schemas, tables=tables, databases=databases)
 
 
 def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:

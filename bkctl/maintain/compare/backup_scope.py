@@ -36,12 +36,9 @@ def backup_scope(backup_dir: BackupDir, meta: BackupMeta, report: Report | None)
         claim = parse_claim(backup_dir.read_claim())
     except CorruptionError:
         claim = None
-    if claim is None or not claim.tables:
+    if not ((claim and claim.filter_rules) or (report and report.filter)):
         return ALL_KEYS
-    if report is None:
-        return of_files
-    recorded = (report.covered or (), report.uncovered, report.lost)
-    return of_files | KeySet.of(each.keys for ranges in recorded for each in ranges)
+    return of_files if report is None else of_files | report.requested_keys
 
 
 def _saved_by_br(backup_dir: BackupDir, meta: BackupMeta) -> Iterator[KeyRange]:

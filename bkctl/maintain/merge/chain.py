@@ -59,6 +59,7 @@ class MergeChain(Struct, frozen=True):
     - `through`: for the restorable keys, the timestamps up to which the chain has every write.
     - `lineages`: what the newest backup recorded about the state of each store that it read.
     - `stopped`: the newest backup has the last writes of stopped stores.
+    - `excluded`: the keys that the newest backup's `--filter` did not select.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -76,6 +77,7 @@ class MergeChain(Struct, frozen=True):
     through: RecoveryPoints = NOT_COMPLETE
     lineages: tuple[StoreLineage, ...] = ()
     stopped: bool = False
+    excluded: KeySet = NO_KEYS
 
     @property
     def is_raw(self) -> bool:
@@ -99,9 +101,9 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def window(self) -> KeySet:
-        """The key range that the user asked to back up; all keys if no range was specified."""
+        """The keys that the user asked to back up, by a key range, a filter or neither."""
         window = self.last.facts.window
-        return ALL_KEYS if window is None else KeySet.of([window])
+        return (ALL_KEYS if window is None else KeySet.of([window])) - self.excluded
 
     @property
     def size(self) -> int:
@@ -152,38 +154,35 @@ def read_chain(
     family = _raw_column_family(storage, links)
     findings += _check_families(files, (family,) if family else (WRITE, DEFAULT))
     reports = [link.report for link in links if link.report is not None]
+    settled = coverage.complete_keys | coverage.excluded
     return MergeChain(
         tuple(backups),
         tuple(files),
         () if findings else tuple(plan_ranges(files, is_raw=plain)),
         tuple(findings),
-        (
-            KeySet.of(gap for report in reports for gap in report.gaps) - coverage.complete_keys
-        ).ranges,
-        _skipped(reports, coverage.complete_keys),
+        (KeySet.of(gap for report in reports for gap in report.gaps) - settled).ranges,
+        _skipped(reports, settled),
         last.api_version,
         coverage.complete_keys,
         holes,
-        coverage.uncovered,
+        coverage.uncovered - coverage.excluded,
         cipher is None and not family and _has_schemas(links, coverage),
         family,
         coverage.through,
         loaded.links[-1].lineages,
         (newest := loaded.backups[-1].report) is not None and newest.stopped,
+        coverage.excluded,
     )
 
 
-def _skipped(reports: Sequence[Report], complete_keys: KeySet) -> tuple[Skipped, ...]:
+def _skipped(reports: Sequence[Report], settled: KeySet) -> tuple[Skipped, ...]:
     """Return the Regions that a backup chain is missing because a backup skipped them.
 
     A skipped Region is not returned if a later backup made up for it. `reports` has the report.json
-    of each backup, and `complete_keys` are the keys that the chain can restore.
+    of each backup, and `settled` are the keys that the chain can restore or no longer needs.
     """
     had_later = {
-        each.region_id
-        for report in reports
-        for each in report.uncovered
-        if complete_keys.has(each.keys)
+        each.region_id for report in reports for each in report.uncovered if settled.has(each.keys)
     }
     skipped = {
         skip.region_id: skip

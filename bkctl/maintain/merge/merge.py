@@ -53,6 +53,7 @@ from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, ChainRef
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -167,7 +168,10 @@ def merge(
         if report.status == "ok":
             meta = _meta(chain, result)
             if output.by_table:
-                meta, notes = with_schemas(backup_dir, meta, report.covered or (), notify=notify)
+                wanted = TableFilter.of_recorded(report.filter)
+                meta, notes = with_schemas(
+                    backup_dir, meta, report.covered or (), wanted=wanted, notify=notify
+                )
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
             with contextlib.suppress(StorageError):  # the backup is already finalized
@@ -250,6 +254,7 @@ def _settings(request: MergeRequest, chain: MergeChain) -> dict[str, object]:
         "sst_max_size": request.sst_max_size,
         "merged_from": list(chain.names),
         MERGED_SHA256: _chain_hash(chain),
+        **({"filter": list(facts.filter_rules)} if facts.filter_rules else {}),
         **cipher_settings(request.cipher),
         **({BY_TABLE: True} if chain.has_schemas else {}),
     }
@@ -338,6 +343,7 @@ def _report(
         notes=chain.holes,
         lineages=chain.lineages,
         stopped=chain.stopped,
+        filter=facts.filter_rules,
         contents=tuple(sorted(result.contents, key=lambda each: each.keys.start_key)),
     )
     return with_statistics(report, result)

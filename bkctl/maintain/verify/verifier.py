@@ -273,11 +273,8 @@ class Verifier:
             coverage = self._coverage(chain)
         except (CorruptionError, UsageError):
             return missing, (), NO_KEYS  # another backup of the chain is corrupt
-        uncovered = coverage.uncovered
-        if backup.facts.tables and coverage.last is not None:
-            # The tables that --filter left out were never meant to be covered.
-            uncovered &= KeySet.of(each.keys for each in coverage.last.uncovered)
-        return missing, tuple(map(str, coverage.holes)), uncovered
+        excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
+        return missing, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
 
     def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
         """Yield a finding for each of these base backups that is corrupt or has missing files."""

@@ -6,7 +6,7 @@
      "errors": [{"region_id", "start_key", "end_key", "kind", "message"}...],
      "skipped": [{"region_id", "reason"}...], "gaps": [{"start_key", "end_key"}...],
      "covered": [{"start_key", "end_key", "start_ts", "through", "compared": true}...],
-     "complete_through", "stopped": true,
+     "complete_through", "stopped": true, "filter": [rules...],
      "uncovered": [{"start_key", "end_key", "region_id", "reason"}...],
      "lost": [the same...], "uncertain": [the same...], "repairs": [texts...],
      "replicas": [see `report_replica`...], "minority": [region ids...], "notes": [texts...],
@@ -31,6 +31,8 @@ optional:
     complete_through   the recovery point of the entire restore; 0 if any data is missing
     stopped            the stores were stopped, and no write that they had acknowledged is missing.
                        The recovery point can still be earlier, because they may have been copies
+    filter             the table filter. Only the keys that it selected were requested, which are
+                       those in `covered`, `uncovered` and `lost`
     uncovered          requested key ranges that are not in the backup
     lost               key ranges lost to store corruption; the backup is then `partial`, and
                        is finalized only if that was requested
@@ -75,7 +77,7 @@ from bkctl.repository.backup_dir.report_fields import (
 )
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
-from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.key_set import KeyRange as KeyRange
 from bkctl.store.format.version_state import Lineage
 
@@ -212,11 +214,18 @@ class Report(Struct, frozen=True):
     repairs: tuple[str, ...] = ()
     older: tuple[UncoveredKeys, ...] = ()
     stopped: bool = False
+    filter: tuple[str, ...] = ()
 
     @property
     def is_damaged(self) -> bool:
         """Whether any keys are lost or uncertain, which makes the backup partial."""
         return bool(self.lost or self.uncertain)
+
+    @property
+    def requested_keys(self) -> KeySet:
+        """The keys that the run was to back up, whether or not it did."""
+        recorded = self.covered or (), self.uncovered, self.lost
+        return KeySet.of(each.keys for ranges in recorded for each in ranges)
 
     @property
     def store_sequences(self) -> tuple[StoreSequence, ...]:
@@ -312,6 +321,8 @@ class Report(Struct, frozen=True):
             document["complete_through"] = self.complete_through
         if self.stopped:
             document["stopped"] = True
+        if self.filter:
+            document["filter"] = list(self.filter)
         if self.lost:
             document["lost"] = list(map(written, self.lost))
         if self.uncertain:

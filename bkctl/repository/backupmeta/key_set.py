@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from bkctl.codec.json_struct import Count, Hex
 
 _Interval = tuple[bytes, bytes | None]
+_SPARSE = 16
 
 
 class KeyRange(Struct, frozen=True):
@@ -82,6 +83,10 @@ class KeySet(Struct, frozen=True):
         if not self.ranges:
             return self
         holes = other._near(KeyRange(self.ranges[0].start_key, self.ranges[-1].end_key))
+        if len(holes.ranges) > _SPARSE * len(self.ranges) > _SPARSE:
+            # A few distant ranges, such as a table's meta keys and rows, touch few of the holes.
+            parts = (KeySet((each,)) - holes for each in self.ranges)
+            return KeySet(tuple(keys for part in parts for keys in part.ranges))
         return KeySet(tuple(_ranges(_without(_intervals(self.ranges), holes))))
 
     def __and__(self, other: KeySet) -> KeySet:

@@ -369,6 +369,8 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
         and _agree(one.cluster_id, other.cluster_id)
         and _agree(one.store_id, other.store_id)
         and _agree(one.window, other.window)
+        # A backup that names no base was not compared with one of other tables.
+        and bool(other.base or other.br_tables or one.tables == other.tables)
         and (not (one.br_tables and other.br_tables) or other.br_tables.can_follow(one.br_tables))
         and (one.mode != "raw" or (one.cf or "default") == (other.cf or "default"))
     )

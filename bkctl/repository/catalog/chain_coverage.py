@@ -7,6 +7,9 @@
 Keys that a backup covers incrementally are complete only if the previous backup ends at its start
 timestamp and is complete for them. A backup of tables that br took covers these tables, and no
 other keys. Other backups that do not record their coverage are assumed to cover the requested keys.
+
+A table filter selects other keys at each backup. Those that it no longer selects are no gap: the
+chain continues as if it had never had them, and needs a full copy if they are selected again.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ class ChainLink(Struct, frozen=True):
     - `is_of_tables`: this is a table backup taken by br.
     - `possibly_new`: the partitions that may have been created after the previous backup.
       Each item is (keys of the table, keys of those partitions).
+    - `selected`: the keys that `--filter` selected; None without one, or if they are unknown.
     """
 
     name: str
@@ -66,6 +70,12 @@ class ChainLink(Struct, frozen=True):
     contents: tuple[Content, ...] = ()
     is_of_tables: bool = False
     possibly_new: tuple[tuple[KeySet, KeySet], ...] = ()
+    selected: KeySet | None = None
+
+    @property
+    def excluded(self) -> KeySet:
+        """The keys of the requested range that the table filter did not select."""
+        return NO_KEYS if self.selected is None else self.window - self.selected
 
     @property
     def keys(self) -> KeySet:
@@ -105,9 +115,10 @@ class ChainCoverage(Struct, frozen=True):
     - `complete_keys`: the keys that can be restored as of the chain's end timestamp.
     - `usable`: for each backup, oldest first, the keys to read from that backup.
     - `holes`: the keys that cannot be restored because one backup left them out.
-    - `uncovered`: the requested keys that no backup has.
+    - `uncovered`: the keys of the requested range that no backup has, or that are `excluded`.
     - `through`: for each key, the timestamp up to which the chain has all its writes.
     - `scope`: all keys; or, if br took the last backup, the keys of that backup's tables.
+    - `excluded`: the keys that the last backup's `--filter` did not select.
     """
 
     complete_keys: KeySet
@@ -116,10 +127,16 @@ class ChainCoverage(Struct, frozen=True):
     uncovered: KeySet
     through: RecoveryPoints = NOT_COMPLETE
     scope: KeySet = ALL_KEYS
+    excluded: KeySet = NO_KEYS
 
 
 def link_of(
-    backup_dir: BackupDir, meta: BackupMeta, report: Report | None, window: KeyRange | None
+    backup_dir: BackupDir,
+    meta: BackupMeta,
+    report: Report | None,
+    window: KeyRange | None,
+    *,
+    has_filter: bool = False,
 ) -> ChainLink:
     """Determine from a backup's metadata and report which key ranges it contains.
 
@@ -164,7 +181,10 @@ def link_of(
         covered = tuple(replace(each, through=recovery_point) for each in covered)
     if report is None:
         return ChainLink(name, covered, requested, uncovered)
-    return ChainLink(name, covered, requested, uncovered, report.lineages, report.contents)
+    link = ChainLink(name, covered, requested, uncovered, report.lineages, report.contents)
+    if has_filter and report.covered is not None:
+        return replace(link, selected=report.requested_keys)
+    return link
 
 
 def taken_in_full(
@@ -249,7 +269,7 @@ class ChainSoFar(Struct, frozen=True):
         """Return a copy of this result that includes `link`, the next backup of the chain."""
         if link.is_of_tables:
             return self._within(link.window)._add_link(self._with_new_partitions(link))
-        return self._add_link(link)
+        return (self if link.selected is None else self._within(link.selected))._add_link(link)
 
     def _add_link(self, link: ChainLink) -> ChainSoFar:
         keys, in_full, holes = link.keys, link.in_full, self.all_holes
@@ -318,8 +338,15 @@ def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
         usable.append(left)
         left -= link.in_full
     scope = end.last.window if end.last is not None and end.last.is_of_tables else ALL_KEYS
+    excluded = NO_KEYS if end.last is None else end.last.excluded
     return ChainCoverage(
-        end.complete_keys, tuple(usable[::-1]), end.holes, end.uncovered, end.through, scope
+        end.complete_keys,
+        tuple(usable[::-1]),
+        end.holes,
+        end.uncovered,
+        end.through,
+        scope,
+        excluded,
     )
 
 

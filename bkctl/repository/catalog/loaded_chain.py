@@ -67,8 +67,11 @@ class LoadedChain:
         return self._summaries.get(backup.name) or summarize(self._storage, backup.backup_dir)
 
     def _read_link(self, backup: LoadedBackup) -> ChainLink:
-        window = self.summary(backup).facts.window
-        return link_of(backup.backup_dir, backup.meta, backup.report, window)
+        facts = self.summary(backup).facts
+        has_filter = bool(facts.filter_rules)
+        return link_of(
+            backup.backup_dir, backup.meta, backup.report, facts.window, has_filter=has_filter
+        )
 
 
 def load_backup(backup_dir: BackupDir) -> LoadedBackup:

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 import threading
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any
 
@@ -53,6 +55,7 @@ _reading_large = threading.Lock()
 # The longest strings in backup.lock are hexadecimal keys, and TiKV keys have at most 8 KiB.
 _MAX_TEXT = 32 << 10
 _USUAL_TEXTS = 256
+_TABLE_PREFIX = re.compile("74[0-9A-F]{16}")
 
 
 class BackupState(str, Enum):
@@ -80,7 +83,7 @@ class Claim(Struct, frozen=True):
     - `is_parted`: the stores are backed up separately, on several machines.
     - `base`: the name of the backup that an incremental backup depends on.
     - `merged`: for a backup created by merging a chain, the name of the chain's last backup.
-    - `tables`: the backup's `--filter` options, joined into one string.
+    - `filter_rules`: the rules of the backup's `--filter`.
     - `key_check`: a fingerprint of the encryption key.
     """
 
@@ -99,8 +102,13 @@ class Claim(Struct, frozen=True):
     is_parted: bool = False
     base: str = ""
     merged: str = ""
-    tables: str = ""
+    filter_rules: tuple[str, ...] = ()
     key_check: str = ""
+
+    @property
+    def tables(self) -> str:
+        """The table filter as one string, which is empty without a filter."""
+        return join_rules(self.filter_rules)
 
 
 class BackupFacts(Struct, frozen=True):
@@ -122,7 +130,7 @@ class BackupFacts(Struct, frozen=True):
     - `same_as`: the other names under which this backup can serve as a base.
     - `through`: the TSO up to which a restore has every acknowledged write. It is 0 if data is
       missing, and None if nothing suggests that it is earlier than `end_ts`.
-    - `tables`: the backup's `--filter` options, joined into one string.
+    - `filter_rules`: the rules of the backup's `--filter`.
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
@@ -150,11 +158,16 @@ class BackupFacts(Struct, frozen=True):
     merged_sha256: bytes = b""
     same_as: tuple[str, ...] = ()
     through: int | None = None
-    tables: str = ""
+    filter_rules: tuple[str, ...] = ()
     key_check: str = ""
     api_version: int | None = None
     br_tables: TableScope | None = None
     sequences: tuple[StoreSequence, ...] = ()
+
+    @property
+    def tables(self) -> str:
+        """The table filter as one string, which is empty without a filter."""
+        return join_rules(self.filter_rules)
 
     @property
     def scope(self) -> BackupScope:
@@ -257,7 +270,7 @@ class BackupSummary(Struct, frozen=True):
             claim.cf,
             facts.cf,
             facts.base,
-            facts.tables,
+            *facts.filter_rules,
             facts.key_check,
             *facts.same_as,
         )
@@ -441,7 +454,7 @@ def parse_claim(data: bytes | None) -> Claim | None:
     if not isinstance(fields, dict):
         return Claim()
     settings = fields.get("settings")
-    settings = settings if isinstance(settings, dict) else {}
+    settings = with_requested_range(settings) if isinstance(settings, dict) else {}
     try:
         window = KeyRange(
             bytes.fromhex(_text(settings, "start_key")), bytes.fromhex(_text(settings, "end_key"))
@@ -464,19 +477,32 @@ def parse_claim(data: bytes | None) -> Claim | None:
         is_parted=settings.get(PART_SETTING) is True,
         base=_text(settings, "base"),
         merged=_text(settings, "merged_from"),
-        tables=_joined(settings.get("filter")),
+        filter_rules=_rules(settings.get("filter")),
         key_check=_text(settings, KEY_CHECK_SETTING),
     )
 
 
-def _joined(texts: object) -> str:
-    """Join a list of table filters into one string, which is hashed if it is very long.
+def with_requested_range(settings: Mapping[str, object]) -> dict[str, object]:
+    """Return a backup's settings with the key range that the user requested.
 
-    Return "" if `texts` is not a non-empty list.
+    With `--filter`, releases before 0.11.0 recorded the range from TiDB's meta keys to the last
+    selected table instead, which changes with each new table.
     """
-    if not isinstance(texts, list) or not texts:
-        return ""
-    text = " ".join(map(repr, texts))
+    is_narrowed = (
+        settings.get("filter")
+        and settings.get("start_key") == "6D"
+        and _TABLE_PREFIX.fullmatch(str(settings.get("end_key")))
+    )
+    return {**settings, **({"start_key": "", "end_key": ""} if is_narrowed else {})}
+
+
+def _rules(texts: object) -> tuple[str, ...]:
+    return tuple(map(str, texts)) if isinstance(texts, list) else ()
+
+
+def join_rules(rules: Sequence[str]) -> str:
+    """Join the rules of a table filter into one string, which is hashed if it is very long."""
+    text = " ".join(map(repr, rules))
     return text if len(text) <= _MAX_TEXT else hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -529,7 +555,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
         merged_sha256=report.merged_sha256 if report else b"",
         same_as=_other_names(report, claim),
         through=_recovery_point(report, meta),
-        tables=claim.tables,
+        filter_rules=claim.filter_rules or (report.filter if report else ()),
         key_check=claim.key_check,
         api_version=meta.api_version,
         br_tables=meta.tables,
@@ -539,7 +565,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
 
 def _requested_range(report: Report | None) -> KeyRange | None:
     """Return the key range that the run was asked to back up, or None if it is not recorded."""
-    if report is None or not report.covered:
+    if report is None or not report.covered or report.filter:
         return None
     covered = [each.keys for each in report.covered]
     requested = KeySet.of([*covered, *(each.keys for each in report.uncovered)]).ranges
@@ -567,6 +593,7 @@ def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
             cf=claim.cf,
             base=claim.base,
             same_as=_other_names(report, claim),
+            filter_rules=claim.filter_rules,
         )
     return BackupFacts(
         mode=report.mode,
@@ -583,6 +610,7 @@ def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
         base=report.base or claim.base,
         base_end_ts=report.base_end_ts,
         same_as=_other_names(report, claim),
+        filter_rules=claim.filter_rules,
     )
 
 

@@ -323,6 +323,8 @@ class ChainReader:
         hole = next(holes, None)
         if hole is None and raw_key not in self.coverage.scope:
             return "br backed up only tables, and the key belongs to none of them"
+        if hole is None and raw_key in self.coverage.excluded:
+            return "the backup has only the tables that its --filter selected"
         return "" if hole is None else str(hole)
 
     def require_in_place(self, keys: KeySet = ALL_KEYS) -> None:

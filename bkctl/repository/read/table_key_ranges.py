@@ -105,6 +105,11 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
     return keys | keys_of_ids(each.id for each in found) | KeySet((KeyRange(META, META_END),))
 
 
+def is_excluded(table: TableInfo, excluded: KeySet) -> bool:
+    """Return whether a table is among the keys that a backup's filter did not select."""
+    return table_prefix(table.id) in excluded
+
+
 def tables_of_files(
     backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
 ) -> Iterator[TableInfo]:

@@ -105,9 +105,12 @@ def plan_reads(
     """
     scope, stores, base = job.scope, job.stores, job.base
     regions, plan = found.regions, found.plan
+    asked = scope.asked
+    if scope.keys is not None:
+        plan = limited_to(plan, asked, scope.has_plain_keys)
     refused = tuple(RangeFailure(m.backup_range, m.kind, m.message) for m in found.refused)
     if regions.assignment is not None:
-        refused = tuple(each for each in refused if _is_needed(each, scope.asked))
+        refused = tuple(each for each in refused if _is_needed(each, asked))
     notes = [*_notes(regions.region_map.origin, stores.first), *found.notes]
     chosen = regions.chosen
     if stores.choices is not None and chosen is not None:
@@ -141,9 +144,6 @@ def plan_reads(
                 f"{subject} compared with {base.name} (the base backup) to find the "
                 f"changes, as {base.comparison_reason}"
             )
-    asked = scope.asked
-    if scope.keys is not None:
-        plan = limited_to(plan, asked, scope.has_plain_keys)
     lost_keys = disjoint_lost_keys(lost, asked)
     if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
         asked -= unreadable

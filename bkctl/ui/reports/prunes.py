@@ -148,7 +148,8 @@ def _title(group: RetentionGroup) -> str:
         start, end = key_in_hex(window.start_key), key_in_hex(window.end_key)
         keys = f", keys {start or '(start)'} to {end or '(end)'}"
     cf = f" ({group.cf})" if group.cf else ""
-    return f"{group.mode or 'unknown'}{cf} backups of {whose}{keys}"
+    tables = redaction.text(f", tables that fit {group.tables}") if group.tables else ""
+    return f"{group.mode or 'unknown'}{cf} backups of {whose}{keys}{tables}"
 
 
 def _about(decision: Decision) -> str:

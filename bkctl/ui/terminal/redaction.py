@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 MARK = "?"
 # A report's `digest` includes the first keys of a range's segments.
 _USER_FIELDS = frozenset(
-    {"start_key", "end_key", "key", "primary", "digest", "tables", "databases"}
+    {"start_key", "end_key", "key", "primary", "digest", "tables", "databases", "filter"}
 )
 # These fields contain no keys, but their values may look like one.
 _PLAIN_FIELDS = frozenset({"name", "base", "storage", "host"})

@@ -90,13 +90,10 @@ def test_a_backup_can_be_limited_to_tables(shop: Shop, tmp_path: Path) -> None:
     assert document["backups"] == ["whole"]
 
 
-def test_filters_are_for_full_backups_of_tables(shop: Shop, tmp_path: Path) -> None:
+def test_filters_need_tables(shop: Shop, tmp_path: Path) -> None:
     source = ("--db", shop.path, "--region-map", "store", "--storage", tmp_path)
-    limit = ("--filter", "shop.*")
-    for more in (("--incremental",), ("--raw",), ("--start-ts", 5)):
-        outcome = bkctl("backup", *source, *limit, *more)
-        assert outcome.code == 2
-        assert "--filter" in outcome.stderr
+    outcome = bkctl("backup", *source, "--filter", "shop.*", "--raw")
+    assert (outcome.code, "--filter" in outcome.stderr) == (2, True)
     outcome = bkctl("backup", *source, "--end-ts", shop.first_ts, "--filter", "shop.none")
     assert outcome.code == 2
     assert "no table fits" in outcome.stderr
