@@ -108,6 +108,15 @@ def archives_are_fit_for_br() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _own_checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the checkpoints of a test's restores apart from the user's and from other tests'."""
+    with pytest.MonkeyPatch.context() as patch:
+        folder = tmp_path_factory.getbasetemp() / "state" / os.urandom(8).hex()
+        patch.setenv("XDG_STATE_HOME", str(folder))
+        yield
+
+
 @dataclass(frozen=True, slots=True)
 class SampleStore:
     """A closed store, its region map, and what backups of it should count."""

@@ -2,7 +2,12 @@
 
 TiKV ingests a file only if the Region's epoch is the same as at the upload. If a response is lost,
 the step is repeated, which is safe because ingesting the same records again changes nothing.
-Source: TiKV's src/import/sst_service.rs, and check_sst_for_ingestion in components/raftstore.
+
+No replica may be left out, even if its store is down. The Raft log has only the file's name, and a
+replica that finds no such file panics, again at every start. A store that stops after the upload
+keeps the file, and a replica that is added after the upload changes the epoch.
+
+Source: TiKV's src/import/sst_service.rs, and handle_ingest_sst in components/raftstore.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ A store is Disconnected after 20 seconds without a heartbeat, and Down after max
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 from msgspec import Struct
 
@@ -63,13 +65,29 @@ def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
         return StoreStates()
 
 
-def read_store_states(document: object) -> StoreStates:
-    """Interpret PD's list of stores; raise ValueError if `document` is something else."""
+def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list[str]:
+    """Describe the stores that have replicas and one of the `states`, if PD tells."""
     try:
-        listed = msgspec.convert(document, _Listing).stores
+        listed = ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
+    except UsageError:
+        return []
+    return [
+        f"store {each.store.id} at {each.store.address} is {each.store.state_name}"
+        for each in listed
+        if each.store.state_name in states and each.status.region_count
+    ]
+
+
+def _entries(document: object) -> tuple[_Entry, ...]:
+    try:
+        return msgspec.convert(document, _Listing).stores
     except msgspec.ValidationError as e:
         raise ValueError(f"the response is not a list of stores: {e}") from None
-    tikv = [each for each in listed if not any(map(_is_tiflash, each.store.labels))]
+
+
+def read_store_states(document: object) -> StoreStates:
+    """Interpret PD's list of stores; raise ValueError if `document` is something else."""
+    tikv = [each for each in _entries(document) if not any(map(_is_tiflash, each.store.labels))]
     silent = [each for each in tikv if each.store.state_name in ("Disconnected", "Down")]
     return StoreStates(
         frozenset(

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -119,7 +120,7 @@ def run_round(archive: Archive, seed: int, folder: Path) -> str:
             assert cluster.contents() == archive.contents[1], told
             assert cluster.is_normal, told
             return "restored"
-        is_started = any((folder / "state").rglob("restore-*"))
+        is_started = bool(_checkpoint(folder))
         # Before it listens to signals they end it without a word.
         is_mute = process.returncode == -9 or (process.returncode < 0 and not is_started)
         assert is_mute or process.returncode in ((1, 130, 143) if stopped else (1,)), told
@@ -135,18 +136,19 @@ def run_round(archive: Archive, seed: int, folder: Path) -> str:
 
 
 def _strike(folder: Path, process: subprocess.Popen[str], draw: random.Random) -> None:
-    """Send a signal once so many lines are in the restore's record."""
-    wanted = draw.randint(0, 12)
+    """Send a signal once the restore's checkpoint has changed so many times."""
+    wanted, seen = draw.randint(0, 4), {b""}
     end = time.monotonic() + _TIMEOUT
-    while _recorded(folder) < wanted and process.poll() is None and time.monotonic() < end:
+    while len(seen) <= wanted and process.poll() is None and time.monotonic() < end:
+        seen.add(_checkpoint(folder))
         time.sleep(0.005)
     process.send_signal(draw.choice([signal.SIGINT, signal.SIGTERM, signal.SIGKILL]))
 
 
-def _recorded(folder: Path) -> int:
-    return sum(
-        len(path.read_bytes().splitlines()) for path in (folder / "state").rglob("restore-*")
-    )
+def _checkpoint(folder: Path) -> bytes:
+    with suppress(FileNotFoundError):
+        return b"".join(map(Path.read_bytes, (folder / "state").rglob("restore-*[0-9a-f]")))
+    return b""
 
 
 def main() -> None:

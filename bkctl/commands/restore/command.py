@@ -34,7 +34,8 @@ With --pd on the command line, the data is ingested into a running TiKV cluster 
 import service, and is available immediately (docs/restore.md). The cluster must not contain any of
 the keys, and its current timestamp must be later than the backup's. During the restore, stores are
 in import mode and PD's schedulers are paused; both are reverted however the restore ends. If the
-restore fails, the ingested data stays, and --resume continues from there.
+restore fails, the ingested data stays, and --resume continues from there, also with --tidb.
+Another machine can resume it if both runs have the same --checkpoint-storage.
 
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
 with --rename, new names (docs/undo.md). A table gets its final name only when it is complete.

@@ -11,6 +11,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
+from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
@@ -70,8 +71,20 @@ class IntoCluster(OptionGroup, frozen=True):
         ),
     ] = False
     resume: Annotated[
-        bool, option("--resume", help="With --pd, resume an interrupted restore.")
+        bool, option("--resume", help="With --pd or --tidb, resume an interrupted restore.")
     ] = False
+    checkpoint_storage: Annotated[
+        str | None,
+        option(
+            "--checkpoint-storage",
+            metavar="URL",
+            help=(
+                "With --pd or --tidb, the directory or storage URL that records the progress for "
+                "--resume. Another machine can resume from a shared one. Default: "
+                "$XDG_STATE_HOME/bkctl."
+            ),
+        ),
+    ] = None
     verify: Annotated[
         bool,
         option(
@@ -113,12 +126,21 @@ class IntoCluster(OptionGroup, frozen=True):
         region_size = DEFAULT_REGION_SIZE
         if self.region_size:
             region_size = size("--region-size", self.region_size)
+        place = None
+        if self.checkpoint_storage is not None:
+            place = parse_storage_option(self.checkpoint_storage)
+            if place.scheme == "noop" or place.is_archive:
+                raise UsageError(
+                    f"--checkpoint-storage {place.display}: a checkpoint cannot be read back from "
+                    "there; specify a directory, or a bucket without an archive storage class"
+                )
         return ClusterRequest(
             restore_request,
             pd,
             tls,
             into_nonempty=self.into_nonempty,
             resume=self.resume,
+            checkpoint_storage=place,
             read_back=self.verify,
             rate_limit=restore_request.rate_limit,
             region_size=region_size,

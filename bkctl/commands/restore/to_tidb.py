@@ -21,7 +21,7 @@ from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.run import ClusterRequest
-    from bkctl.restore.tidb.run import RestoredTable, TablesResult
+    from bkctl.restore.tidb.model import RestoredTable, TablesResult
     from bkctl.ui.terminal.output import Page
 
 _MAX_SHOWN = 50
@@ -75,13 +75,13 @@ def into_tidb(
 
     With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`.
     """
-    from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
+    from bkctl.restore.tidb.model import TablesRequest
+    from bkctl.restore.tidb.run import plan_tables, restore_tables
 
     what = request.what
     for name, is_given in (
         ("--start-key and --end-key", what.start_key or what.end_key),
         ("--into-nonempty", request.into_nonempty),
-        ("--resume", request.resume),
         ("--allow-gaps", what.allow_gaps),
     ):
         if is_given:
@@ -142,6 +142,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
             for finding in result.findings
         ],
         "seconds": result.seconds,
+        "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
         **damage_report.ranges_document(result.plan),
@@ -166,6 +167,8 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
     if end_ts := result.plan.end_ts:
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
+    if result.taken_up:
+        page.line(f"  resumed {format_size(result.taken_up)} were restored by an earlier run")
     damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 META_KEYS = KeySet((KeyRange(META, META_END),))
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
-_NAME_PREFIX = "log-"
+NAME_PREFIX = "log-"
 
 
 class Indexes(Enum):
@@ -148,7 +148,7 @@ def replaying(
             window = LogWindow(
                 log.needed_through(at), check_base(base, log, at), at, request.work_dir
             )
-            folder = temporary / f"{_NAME_PREFIX}{at}"
+            folder = temporary / f"{NAME_PREFIX}{at}"
             if folder.name in storage.list_folders():
                 raise UsageError(
                     f"{storage.url}: cannot apply the log, because the repository has a directory "

@@ -1,107 +1,325 @@
-"""Records which files of a restore have been ingested, so that `--resume` can skip them.
+"""Records the progress of a restore into a cluster, so that `--resume` can continue it.
 
-The cluster has no place for this checkpoint, and the repository may be read-only, so it is a local
-file in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). The file name is a digest of the cluster ID,
-the backups, and the requested keys and files, so each restore has its own checkpoint. Each ingested
-file adds one line with its number and its SHA-256 in hexadecimal.
+    restore-DIGEST        the progress as one line of JSON, and that line's SHA-256
+    restore-DIGEST.lock   a repository lock, held while the restore runs
+
+The digest identifies the cluster and what is restored. Both objects are in a storage of the user's
+choice, by default in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). Finished work is recorded as
+ranges of numbers, so the checkpoint stays small, and has no keys or credentials. It is replaced
+atomically from time to time: what a crash loses is done again.
+
+Up to bkctl 0.10, the file had the line `begun`, and then a line `NUMBER SHA-256` for each file.
 """
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import hashlib
 import os
+import re
 import threading
-from pathlib import Path
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice, takewhile
+from typing import Any, Generic, TypeVar
 
-from bkctl.errors import StorageError, UsageError
+import msgspec
+from msgspec import Struct, field
+
+from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.process.shortage import os_error_reason
+from bkctl.repository.locking.lease import ADVICE
+from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
+from bkctl.restore.cluster.advice import selection_of
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
+from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.noop import NoopStorage
+from bkctl.storage.url import StorageSpec, open_storage
+
+_PREFIX = "restore-"
+_NAME = re.compile(rf"{_PREFIX}[0-9a-f]{{16}}")
+_OLD_START = b"begun\n"
+_MAX_BYTES = 1 << 30
+_MOST_LISTED = 5
+# The least time between two saves of the progress. Object stores limit the writes to one object.
+_LOCAL_SECONDS, _CLOUD_SECONDS = 0.05, 5.0
+# After a save, this many times its duration passes before the next one.
+_PATIENCE = 20
+
+_State = TypeVar("_State")
+
+
+class Numbers(Struct, array_like=True):
+    """A set of numbers, stored as the ascending bounds of its ranges: start, end, start, ..."""
+
+    bounds: list[int] = field(default_factory=list)
+
+    def __contains__(self, number: int) -> bool:
+        return bisect_right(self.bounds, number) % 2 == 1
+
+    def add(self, number: int) -> None:
+        """Add a number to the set."""
+        place = bisect_right(self.bounds, number)
+        if place % 2:
+            return
+        joins_before = place > 0 and self.bounds[place - 1] == number
+        joins_after = place < len(self.bounds) and self.bounds[place] == number + 1
+        new = [number] * (not joins_before) + [number + 1] * (not joins_after)
+        self.bounds[place - joins_before : place + joins_after] = new
+
+    def within(self, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the set's ranges, limited to `[start, end)`."""
+        place = bisect_right(self.bounds, start) // 2 * 2
+        while place < len(self.bounds) and self.bounds[place] < end:
+            yield max(start, self.bounds[place]), min(end, self.bounds[place + 1])
+            place += 2
+
+
+class Subject(Struct, frozen=True):
+    """What a checkpoint is about: the target cluster, and a description of the restore."""
+
+    cluster_id: int
+    description: str
+
+
+class _Stored(Struct, frozen=True):
+    subject: Subject
+    state: msgspec.Raw
+
+
+class Checkpoint(Generic[_State]):
+    """The stored progress of one restore. Threads may share it.
+
+    `state` is what an earlier run has recorded, or what was passed to `begin`. It is None if there
+    is nothing to resume. Unless the checkpoint `is_kept`, nothing is stored.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        name: str,
+        subject: Subject,
+        kind: type[_State],
+        lock: RepositoryLock | None,
+    ) -> None:
+        self._storage, self._name, self._subject, self._lock = storage, name, subject, lock
+        self._pause = _LOCAL_SECONDS if storage.url.startswith("local:") else _CLOUD_SECONDS
+        self._threads = threading.RLock()
+        self._next_save = 0.0
+        self._is_changed = False
+        self.is_kept = not storage.discards
+        self.state: _State | None = None
+        with suppress(NotFoundError):
+            if content := storage.read(name, _MAX_BYTES):
+                self.state = self._parse(content, kind)
+
+    def _parse(self, content: bytes, kind: type[_State]) -> _State:
+        try:
+            return msgspec.json.decode(_unpack(content).state, type=kind)
+        except (msgspec.MsgspecError, ValueError):
+            raise UsageError(
+                f"{self._storage.url}: cannot read the restore checkpoint {self._name}: it is "
+                "corrupt, or from a newer bkctl. Delete it, and restore without --resume"
+            ) from None
+
+    def begin(self, state: _State) -> None:
+        """Store `state` in place of any earlier one, before the cluster is changed."""
+        self.state = state
+        self.save()
+
+    @contextmanager
+    def changing(self) -> Iterator[None]:
+        """Let a block change `state`, and store it if the last save was long enough ago.
+
+        If the block is interrupted, the state may be half changed, and `flush` does not store it.
+        """
+        with self._threads:
+            self._is_changed = False
+            yield
+            self._is_changed = True
+            if time.monotonic() >= self._next_save:
+                self.save()
+
+    def save(self) -> None:
+        """Store `state` now. Raise StorageError on failure, or if another run has taken over."""
+        assert self._lock is not None
+        with self._threads:
+            started_at = time.monotonic()
+            self._lock.check()
+            self._storage.write(self._name, _pack(self._subject, self.state))
+            now = time.monotonic()
+            self._next_save = now + max(self._pause, _PATIENCE * (now - started_at))
+            self._is_changed = False
+
+    def flush(self) -> None:
+        """Store `state` if it has changed since the last save."""
+        if self._is_changed:
+            self.save()
+
+    def finish(self) -> None:
+        """Delete the checkpoint, because there is nothing left to resume."""
+        with self._threads:
+            self._storage.delete(self._name)
+            self.state, self._is_changed = None, False
+
+    def missing_error(self) -> UsageError:
+        """Return the error for `--resume` without a checkpoint, which names the other restores."""
+        others = "; ".join(islice(self._others(), _MOST_LISTED))
+        advice = (
+            f"Other restores into this cluster are unfinished: {others}. To continue one, select "
+            "the same backup, keys and tables as it did"
+            if others
+            else "If it was started on another machine or with --checkpoint-storage, specify the "
+            "same place. If a newer backup has been taken since, specify the original backup by "
+            "name. If the restore has finished or never began, omit --resume"
+        )
+        return UsageError(
+            "cannot resume: no unfinished restore of this backup into this cluster is recorded in "
+            f"{self._storage.url} (checkpoint {self._name}). {advice}"
+        )
+
+    def _others(self) -> Iterator[str]:
+        with suppress(NotFoundError):
+            names = (info.name for info in self._storage.list(after=_PREFIX))
+            for name in takewhile(lambda name: name.startswith(_PREFIX), names):
+                # A checkpoint that cannot be read is reported to the restore that it belongs to.
+                with suppress(NotFoundError, msgspec.MsgspecError, ValueError):
+                    if _NAME.fullmatch(name):
+                        subject = _unpack(self._storage.read(name, _MAX_BYTES)).subject
+                        if subject.cluster_id == self._subject.cluster_id:
+                            yield subject.description
+
+
+def _pack(subject: Subject, state: object) -> bytes:
+    line = msgspec.json.encode(_Stored(subject, msgspec.Raw(msgspec.json.encode(state))))
+    return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
+
+
+def _unpack(content: bytes) -> _Stored:
+    if content.startswith(_OLD_START):
+        files = Numbers()
+        # A crash may have truncated the last line.
+        for found in re.finditer(rb"(?m)^(\d+) [0-9a-f]*\n", content):
+            files.add(int(found[1]))
+        return _Stored(Subject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
+    line, _, checksum = content.partition(b"\n")
+    if checksum.strip() != hashlib.sha256(line).hexdigest().encode():
+        raise ValueError("the checksum does not match")
+    return msgspec.json.decode(line, type=_Stored)
+
+
+@contextmanager
+def open_checkpoint(
+    place: StorageSpec | None,
+    digest: str,
+    subject: Subject,
+    kind: type[_State],
+    warn: Callable[[str], None] | None,
+    *,
+    is_optional: bool = False,
+) -> Iterator[Checkpoint[_State]]:
+    """Lock and read the checkpoint of the restore that `digest` identifies.
+
+    `place` is None for the default directory. Without `warn`, as in a dry run, the checkpoint is
+    neither locked nor writable. One that `is_optional` is not kept if the place is not writable.
+    Raise UsageError if the same restore is running.
+    """
+    name, lock = f"{_PREFIX}{digest[:16]}", None
+    with ExitStack() as stack:
+        storage = stack.enter_context(open_storage(place or _default_place()))
+        try:
+            if warn is not None:
+                own = Lockable(f"{name}.lock", "the checkpoint of this restore")
+                lock = stack.enter_context(repository_lock(storage, "restore", notify=warn, of=own))
+        except RepositoryLockedError as e:
+            raise UsageError(
+                f"{str(e).removesuffix(ADVICE)}. Wait for it to finish. If its machine has failed, "
+                f"repeat the command {Timing().dead_after:.0f} s after the last heartbeat"
+            ) from None
+        except StorageError as e:
+            problem = (
+                f"cannot create the restore checkpoint: {e}, or specify a writable place with "
+                "--checkpoint-storage"
+            )
+            if warn is None or not is_optional:
+                raise StorageError(problem) from None
+            warn(f"{problem}. This restore continues, but cannot be resumed")
+            storage = NoopStorage()
+            lock = stack.enter_context(repository_lock(storage, "restore"))
+        checkpoint = Checkpoint(storage, name, subject, kind, lock)
+        try:
+            yield checkpoint
+        except BaseException:
+            try:
+                checkpoint.flush()
+            except StorageError as e:
+                assert warn is not None
+                warn(f"cannot record the latest progress, so --resume repeats some work: {e}")
+            raise
+        checkpoint.flush()
+
+
+def _default_place() -> StorageSpec:
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return StorageSpec("local", path=os.path.abspath(os.path.join(home, "bkctl")))
 
 
 class RestoreCheckpoint:
-    """The checkpoint file that records a restore's progress, so that the restore can be resumed.
+    """The checkpoint of `restore --pd`, which lists the ingested files. Threads may share it."""
 
-    Use it as a context manager. Threads may share it. The file is locked while it is open, so that
-    two processes cannot run the same restore.
-    """
-
-    def __init__(self, cluster_id: int, plan: RestorePlan) -> None:
-        """Open or create the checkpoint file for restoring `plan` into this cluster, and lock it.
-
-        Raise UsageError if another process holds the lock, and StorageError if the file cannot be
-        created.
-        """
-        home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-        self.path = Path(home) / "bkctl" / f"restore-{_digest(cluster_id, plan)}"
-        self._lock = threading.Lock()
-        try:
-            self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._file = os.open(
-                self.path,
-                os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW,
-                0o600,
-            )
-        except OSError as e:
-            raise StorageError(
-                f"{self.path}: cannot create the restore checkpoint file: "
-                f"{os_error_reason(e)}. Set "
-                "XDG_STATE_HOME to a writable directory with free space"
-            ) from None
-        try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(self._file)
-            raise UsageError(
-                f"{self.path}: cannot lock the restore checkpoint: another process is restoring "
-                "the same backup into the same cluster. Wait for it to finish"
-            ) from None
-        self._done = frozenset(self._read())
+    def __init__(
+        self,
+        cluster_id: int,
+        plan: RestorePlan,
+        request: ClusterRequest,
+        warn: Callable[[str], None] | None,
+    ) -> None:
+        """Prepare a context manager. `warn` is None for a dry run, which only reads."""
+        subject = Subject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
+        place = request.checkpoint_storage
+        self._opening = open_checkpoint(place, _digest(cluster_id, plan), subject, Numbers, warn)
 
     def __enter__(self) -> RestoreCheckpoint:
+        self._stored = self._opening.__enter__()
+        self._files = self._stored.state or Numbers()
+        self._earlier = Numbers([*self._files.bounds])
         return self
 
-    def __exit__(self, *error: object) -> None:
-        # A run that changed nothing leaves nothing to resume.
-        if not os.fstat(self._file).st_size:
-            self.finish()
-        os.close(self._file)
+    def __exit__(self, *error: Any) -> None:
+        self._opening.__exit__(*error)
 
     @property
     def is_started(self) -> bool:
-        """Whether an earlier attempt at this restore started writing to the cluster."""
-        return bool(self._done)
+        """Whether an attempt at this restore started writing to the cluster."""
+        return self._stored.state is not None
+
+    def missing_error(self) -> UsageError:
+        """Return the error for `--resume` if the restore has not been started."""
+        return self._stored.missing_error()
 
     def has(self, planned: PlannedFile) -> bool:
         """Return whether an earlier attempt at this restore ingested this file completely."""
-        return _line(planned) in self._done
+        return planned.number in self._earlier
 
     def add(self, planned: PlannedFile) -> None:
         """Record that a file has been ingested."""
-        with self._lock:
-            os.write(self._file, f"{_line(planned)}\n".encode())
+        with self._stored.changing():
+            self._files.add(planned.number)
+
+    def flush(self) -> None:
+        """Store the latest files now."""
+        self._stored.flush()
 
     def begin(self) -> None:
-        """Clear the checkpoint file, and record that the restore has started writing data."""
-        os.ftruncate(self._file, 0)
-        self._done = frozenset()
-        os.write(self._file, b"begun\n")
+        """Forget all files, and record that the restore has started writing data."""
+        self._files, self._earlier = Numbers(), Numbers()
+        self._stored.begin(self._files)
 
     def finish(self) -> None:
-        """Delete the checkpoint file, because there is nothing left to resume."""
-        with contextlib.suppress(FileNotFoundError):
-            self.path.unlink()
-
-    def _read(self) -> list[str]:
-        size = os.fstat(self._file).st_size
-        # Ignore a last line without a newline: a crash truncated it.
-        return os.pread(self._file, size, 0).decode("ascii", "replace").split("\n")[:-1]
-
-
-def _line(planned: PlannedFile) -> str:
-    return f"{planned.number} {planned.file.sha256.hex()}"
+        """Delete the checkpoint, because there is nothing left to resume."""
+        self._stored.finish()
 
 
 def _digest(cluster_id: int, plan: RestorePlan) -> str:
@@ -110,5 +328,6 @@ def _digest(cluster_id: int, plan: RestorePlan) -> str:
         digest.update(f"\n{backup.name}".encode("utf-8", "surrogateescape"))
     for planned in plan.files:
         start, end = planned.window or (b"", b"")
-        digest.update(f"\n{_line(planned)} {start.hex()} {end.hex()}".encode())
-    return digest.hexdigest()[:16]
+        file = f"{planned.number} {planned.file.sha256.hex()}"
+        digest.update(f"\n{file} {start.hex()} {end.hex()}".encode())
+    return digest.hexdigest()

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from bkctl.restore.plan import RestoreRequest
 from bkctl.security import Tls
+from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:
     from bkctl.source.dask.host_pool import HostPool
@@ -24,6 +25,7 @@ class ClusterRequest(Struct, frozen=True):
     - `pd`: the address of the cluster's PD.
     - `into_nonempty`: restore even if the cluster already has data in the key ranges.
     - `resume`: continue an interrupted restore.
+    - `checkpoint_storage`: where its progress is recorded, or None for the default directory.
     - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
     - `rate_limit`: SST file bytes per second, regardless of the number of replicas.
     - `region_size`: the approximate size in bytes to which Regions are split.
@@ -37,6 +39,7 @@ class ClusterRequest(Struct, frozen=True):
     tls: Tls | None = None
     into_nonempty: bool = False
     resume: bool = False
+    checkpoint_storage: StorageSpec | None = None
     read_back: bool = False
     rate_limit: int | None = None
     region_size: int = DEFAULT_REGION_SIZE

@@ -33,6 +33,7 @@ from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
 from bkctl.restore.cluster.host_worker import Host
 from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
@@ -115,7 +116,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             return ClusterResult(plan, findings=plan.findings)
         with PdClient(request.pd, request.tls) as pd:
             run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
-            with RestoreCheckpoint(pd.cluster_id, plan) as journal:
+            with RestoreCheckpoint(pd.cluster_id, plan, request, None) as journal:
                 run.check(journal)
                 run.choose_route()
                 settings = run.restore_settings(dry_run=True)
@@ -145,7 +146,7 @@ def restore_into_cluster(
             return ClusterResult(plan, findings=plan.findings)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
         run = _ClusterRestore(request, plan, storage, pd, warn)
-        journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan))
+        journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan, request, warn))
         run.check(journal)
         run.choose_route()
         if not request.resume:
@@ -155,10 +156,12 @@ def restore_into_cluster(
             with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.undisturbed():
                 run.split_and_scatter()
                 findings = run.load(folder, inspection, journal, advance)
-        except BaseException:
+            journal.flush()
+        except BaseException as e:
+            warn_of_stopped_stores(request.pd, request.tls, warn, e)
             warn(
                 "the restore did not finish; the data restored so far stays in the cluster. "
-                "Repeat the command with --resume to continue"
+                f"To continue, {how_to_resume(request.what, plan)}"
             )
             raise
         result = run.result(journal, started_at, findings)
@@ -227,6 +230,7 @@ class _ClusterRestore:
 
     def check(self, journal: RestoreCheckpoint) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster."""
+        warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
         self._table_ids.check(self._pd, self._layout)
@@ -240,12 +244,7 @@ class _ClusterRestore:
             )
         if self._request.resume:
             if not journal.is_started:
-                raise UsageError(
-                    "cannot resume: no unfinished restore of this backup into this cluster is "
-                    f"recorded on this machine (checkpoint {journal.path}). If a newer backup has "
-                    "been taken since, specify the original backup by name; otherwise omit "
-                    "--resume"
-                )
+                raise journal.missing_error()
             return
         if self._request.into_nonempty:
             return

@@ -116,10 +116,14 @@ class TableLoader(Struct, frozen=True):
 def _spans(parts: Sequence[Moving], borders: Sequence[bytes]) -> Iterator[_Span]:
     """Cut each part's keys in the backup at the sorted `borders`."""
     for moving in parts:
-        old = moving.part.old
-        inside = borders[bisect_right(borders, old.prefix) : bisect_left(borders, old.end)]
-        for start, end in pairwise((old.prefix, *inside, old.end)):
+        for start, end in pairwise((*slice_starts(moving.part, borders), moving.part.old.end)):
             yield moving, KeyRange(start, end)
+
+
+def slice_starts(part: MovedPart, borders: Sequence[bytes]) -> list[bytes]:
+    """Return the keys in the backup at which the sorted `borders` let a part's slices start."""
+    old = part.old
+    return [old.prefix, *borders[bisect_right(borders, old.prefix) : bisect_left(borders, old.end)]]
 
 
 def _split_keys(spans: Sequence[_Span]) -> list[bytes]:

@@ -1,128 +1,70 @@
 """Restores tables from a backup into a running TiDB cluster, alongside its existing tables.
 
 1. choose    select tables by their names at the backup timestamp, and apply the rename rules
-2. check     check that the API version and collation setting match, and that the names are free
+2. check     check that the API version and collation setting match, and that the names are free;
+             with `resume`, find out what can be kept of the earlier run
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest them at a new commit timestamp
 5. finish    have TiDB check the indexes and count the rows, then rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
 
-A table that cannot be restored is reported and skipped, and does not stop the others.
+A table that cannot be restored is reported and skipped, and does not stop the others. A slice that
+a resumed restore ingests again gets a second, equal version of its keys, which GC removes.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from functools import cached_property
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import Finding
 from bkctl.process import interrupts
-from bkctl.repository.read.chain_damage import keys_of
-from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.damaged_tables import (
-    DamageFinder,
-    TableDamage,
-    describe_lost_definitions,
-    describe_table_damage,
-)
+from bkctl.process.events import Routine
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
+from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
 from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
-from bkctl.restore.cluster.preflight import Reader, check_layout
-from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.preflight import Reader, check_layout, choose_split_keys
 from bkctl.restore.plan import RestorePlan, planning
-from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
+from bkctl.restore.tidb.complete_tables import TableCompleter, changing_indexes
+from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.load import LAYOUT, Moving, TableLoader
-from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
+from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
+from bkctl.restore.tidb.next_ids import find_low_counters
+from bkctl.restore.tidb.progress import (
+    Progress,
+    Slicing,
+    Stage,
+    TableProgress,
+    definition_digest,
+    digest_of,
+)
+from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb.resume import Inspector, adopt_objects
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
-from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.session import RestoreSession
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.storage.url import open_storage
-from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.compare_created import differences, losses
-from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild, moved_parts
-from bkctl.tidb.rewrite.rename_rules import Renames, TableName
-from bkctl.tidb.row.collations import new_collations
-from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild
+from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
-from bkctl.tidb.schema.table_info import Index, Table, read_model
-from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import table_prefix
+from bkctl.tidb.schema.table_info import Table, read_model
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.sql import SqlClient, SqlServer, StatementRejectedError
+from bkctl.tikv.sql import StatementRejectedError
 from bkctl.tikv.tikv import StoreClient
 
+_DDL_POLL_SECONDS = 0.5
+
 Warn = Callable[[str], None]
-
-
-class TablesRequest(Struct, frozen=True):
-    """The options of `restore --tidb`, which restores tables into a running TiDB cluster.
-
-    - `into`: the backup to restore, and the target cluster.
-    - `sql`: the cluster's TiDB server.
-    - `renames`: any new table names.
-    - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
-    """
-
-    into: ClusterRequest
-    sql: SqlServer
-    renames: Renames
-    empty_indexes: frozenset[tuple[int, int]] = frozenset()
-
-
-class RestoredTable(Struct, frozen=True):
-    """The outcome of restoring one table, view or sequence into TiDB.
-
-    - `old_name`, `new_name`: its names in the backup and in the cluster.
-    - `rows`, `size`: the row count and the bytes of keys and values; None if unknown, and for
-      views and sequences.
-    - `notes`: how the restored table differs from the original.
-    - `problem`: describes a check that failed after the data was loaded.
-    - `temporary`: the temporary name that the table keeps after a failed check.
-    - `left_out`: the reason why the table is not restored at all.
-    """
-
-    old_name: str
-    new_name: str
-    kind: str
-    rows: int | None = None
-    size: int | None = None
-    notes: tuple[str, ...] = ()
-    problem: str = ""
-    temporary: str = ""
-    left_out: str = ""
-
-
-class TablesResult(Struct, frozen=True):
-    """The outcome of `restore --tidb`, with one entry per table in `tables`.
-
-    `findings` lists corruption in the backup. If there is any, no table was created.
-    `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE. `problems` are
-    about tables that a damaged backup may have lost entirely, or that are not as they were defined.
-    """
-
-    plan: RestorePlan
-    cluster_id: int = 0
-    tables: tuple[RestoredTable, ...] = ()
-    findings: tuple[Finding, ...] = ()
-    seconds: float = 0.0
-    check_seconds: float = 0.0
-    problems: tuple[str, ...] = ()
-    route: Route = Route()
-
-    @property
-    def is_different(self) -> bool:
-        """Whether any restored table failed a final check, such as ADMIN CHECK TABLE."""
-        return any(each.problem for each in self.tables)
-
-    @property
-    def left_out(self) -> list[RestoredTable]:
-        """The selected tables that could not be restored and were skipped."""
-        return [each for each in self.tables if each.left_out]
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
@@ -133,7 +75,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
-        run = _TableRestore(request, plan, stack, lambda message: None)
+        run = _TableRestore(request, plan, stack, None)
         run.check()
         run.estimate()
         return run.result(started_at)
@@ -143,7 +85,7 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
     """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
     Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
-    that case `warn` receives the SQL statements that remove the incomplete tables.
+    that case `warn` is told how to resume the restore, or to remove the incomplete tables.
     """
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
@@ -160,78 +102,82 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
 
 
 class _TableRestore:
-    """Creates the selected tables in the target cluster, loads their data and checks them."""
+    """Takes the selected tables through the steps of a restore, and records their progress."""
 
     def __init__(
-        self,
-        request: TablesRequest,
-        plan: RestorePlan,
-        stack: ExitStack,
-        warn: Warn,
+        self, request: TablesRequest, plan: RestorePlan, stack: ExitStack, warn: Warn | None
     ) -> None:
+        """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         into = request.into
-        self._request, self._plan, self._warn = request, plan, warn
-        self._reader = ChainReader(plan.loaded, into.what.cipher)
-        _check_has_tables(self._reader)
-        self._schemas = SchemaReader(ChainReader(plan.schemas, into.what.cipher).pairs)
-        wanted = into.what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
-        newest, self._meta = self._reader.newest
-        self._chosen = choose_tables(
-            self._schemas, newest, wanted, request.renames, self._reader.end_ts
-        )
+        self._request, self._plan = request, plan
+        self._warn: Warn = warn or (lambda message: None)
+        self._is_dry_run = warn is None
+        self._source = BackedUpTables(into.what, plan, request.renames, request.empty_indexes)
+        chosen = self._source.chosen
         self._pd = stack.enter_context(PdClient(into.pd, into.tls))
         self._stores = StoreClient(self._pd)
-        self._sql = stack.enter_context(SqlClient(request.sql))
-        self._tables = NewTables(self._sql, self._chosen, self._pd.tso() >> 18)
+        self._sql = stack.enter_context(RestoreSession(request.sql))
+        names = [(each.table.id, each.old_name, each.new_name) for each in chosen]
+        digest = digest_of((self._pd.cluster_id, plan.end_ts, names))
+        description = f"{selection_of(into.what, plan)} with --tidb ({len(chosen):,} selected)"
+        self._checkpoint = stack.enter_context(
+            open_checkpoint(
+                into.checkpoint_storage,
+                digest,
+                Subject(self._pd.cluster_id, description),
+                Progress,
+                warn,
+                is_optional=into.checkpoint_storage is None and not into.resume,
+            )
+        )
+        self._use(self._checkpoint.state or self._new_progress())
         self._sizes: dict[TableName, TableSize] = {}
-        self._names = {each.table.id: each.new_name for each in self._chosen}
-        self._created: dict[TableName, Table] = {}
         self._problems: dict[TableName, str] = {}
-        self._damage: dict[TableName, TableDamage] = {}
-        self._inexact: list[str] = []
+        self._parts: dict[TableName, dict[int, MovedPart]] = {}
+        self._stale: list[ChosenTable] = []
+        self._taken_up = 0
+        self._check_seconds = 0.0
         self._route = Route()
         self._hosts: HostWork | None = None
-        if plan.losses:
-            self._examine_damage(wanted)
 
-    def _examine_damage(self, wanted: TableFilter) -> None:
-        """Find the selected tables that lost, uncertain or older keys affect, and note that."""
-        losses = self._plan.losses
-        if databases := self._schemas.databases:
-            selected = [each for each in databases if wanted.may_take_from(each.name)]
-            self._inexact += describe_lost_definitions(losses, selected)
-        finder = DamageFinder(losses, self._reader)
-        for each in self._tables.remaining:
-            database_id = each.database_info["id"]
-            assert isinstance(database_id, int)
-            if finder.affects(database_id, _physical_ids(each.table)):
-                damage = self._damage[each.new_name] = finder.examine(database_id, each.table)
-                notes = self._tables.notes[each.new_name]
-                notes += describe_table_damage(each.table, damage)
-                if names := [repr(index.name.text) for index in self._unreliable(each)]:
-                    notes.append(f"TiDB builds these indexes from the rows: {', '.join(names)}")
-                if each.table.sequence is not None and damage.has_doubted_counters:
-                    self._inexact.append(f"table {each.display_name}: its counter is damaged")
+    def _new_progress(self) -> Progress:
+        records = [TableProgress() for _ in self._source.chosen]
+        return Progress(self._pd.tso() >> 18, self._request.into.region_size, records)
 
-    def _unreliable(self, each: ChosenTable) -> list[Index]:
-        """Return the indexes whose entries in the backup may disagree with the table's rows."""
-        damage = self._damage.get(each.new_name)
-        return [
-            index
-            for index in each.table.indexes
-            if (each.table.id, index.id) in self._request.empty_indexes
-            or (damage is not None and not damage.is_consistent(index))
-        ]
+    def _use(self, progress: Progress) -> None:
+        chosen = self._source.chosen
+        self._progress = progress
+        self._records = dict(zip((e.new_name for e in chosen), progress.tables, strict=True))
+        self._tables = NewTables(self._sql, chosen, progress.stamp)
+
+    @cached_property
+    def _borders(self) -> list[bytes]:
+        return choose_split_keys(self._plan, self._progress.region_size)
+
+    @cached_property
+    def _digests(self) -> dict[TableName, str]:
+        return self._source.digests()
+
+    def _slicing(self, each: ChosenTable, created: Table) -> Slicing:
+        return Slicing(self._source.loaded_parts(each, created).values(), self._borders)
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
+        into = self._request.into
         check_layout(self._pd, LAYOUT)
         self._check_any_remains()
-        self._check_covered()
-        self._check_collations()
+        self._source.check_covered()
+        found = self._sql.rows(
+            "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'new_collation_enabled'"
+        )
+        self._source.check_collations(in_cluster=bool(found) and str(found[0][0]).lower() == "true")
         self._tables.check_privileges()
+        warn_of_stopped_stores(into.pd, into.tls, self._warn)
+        if self._checkpoint.state is not None:
+            self._take_over()
+        elif into.resume:
+            raise self._checkpoint.missing_error()
         self._tables.check_absent()
-        into = self._request.into
         self._route, self._hosts = choose_route(into, self._plan, self._stores, LAYOUT, self._warn)
 
     def _check_any_remains(self) -> None:
@@ -242,45 +188,48 @@ class _TableRestore:
                 "; ".join(f"cannot restore table {'.'.join(name)}: {why}" for name, why in reasons)
             )
 
-    def _check_covered(self) -> None:
-        """Raise UsageError if the backup does not cover all keys of a selected table.
+    def _take_over(self) -> None:
+        """Find what an earlier run has left in the cluster, and decide what to keep of it."""
+        tables = self._tables
+        names = [name for e in tables.remaining for name in (e.new_name, tables.temporary_name(e))]
+        if not self._is_dry_run:
+            self._wait_for_jobs({folded(name) for name in names})
+        found = self._read_tables(names)
+        adopt_objects(tables, self._records, found)
+        tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
+        if self._request.into.resume:
+            self._inspect(found)
+        elif tables.has_unfinished or tables.published:
+            raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
+        else:
+            self._use(self._new_progress())
 
-        A backup may be missing Regions that another store leads. Backups taken by br always cover
-        the tables that they list. Lost keys are accepted, and so is any gap of a partial backup
-        that leaves some of a table.
-        """
-        lost = keys_of(self._plan.losses.lost)
-        for each in self._tables.remaining if self._schemas.databases else ():
-            if self._reader.is_partial and each.new_name in self._damage:
+    def _wait_for_jobs(self, names: set[TableName]) -> None:
+        announced = ""
+        while job := next(self._sql.running_jobs(names), ""):
+            if job != announced:
+                self._warn(Routine(f"waiting for TiDB to finish {job} of the earlier run"))
+                announced = job
+            self._pd.wait(_DDL_POLL_SECONDS)
+
+    def _inspect(self, found: dict[TableName, Table]) -> None:
+        """Keep the progress of the unchanged tables, and note the others for a new start."""
+        tables = self._tables
+        inspector = Inspector(tables, self._stores, self._digests, self._slicing)
+        for each in tables.unpublished:
+            name, record = tables.temporary_name(each), self._records[each.new_name]
+            if each.table.view is not None:
                 continue
-            for table_id in _physical_ids(each.table) if each.has_rows else ():
-                keys = table_prefix(table_id), table_prefix(table_id + 1)
-                if self._reader.not_covered(*keys) - lost:
-                    raise UsageError(
-                        f"{'.'.join(each.old_name)} is not completely covered by the backup "
-                        "(bkctl show lists the gaps), so it cannot be restored. Select other "
-                        "tables with --filter"
-                    )
-
-    def _check_collations(self) -> None:
-        """Raise UsageError if the backup and the cluster use different collation frameworks.
-
-        TiDB's new collations change how keys are encoded. The check passes if the backup's setting
-        is unknown.
-        """
-        recorded = self._meta.tables.new_collations if self._meta.tables else ""
-        in_backup = recorded.lower() == "true" if recorded else new_collations(self._schemas)
-        found = self._sql.rows(
-            "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'new_collation_enabled'"
-        )
-        in_cluster = bool(found) and str(found[0][0]).lower() == "true"
-        if in_backup is not None and in_backup != in_cluster:
-            raise UsageError(
-                "cannot restore the tables: new_collations_enabled_on_first_bootstrap is "
-                f"{str(in_backup).lower()} in the backup, but {str(in_cluster).lower()} in the "
-                "cluster, so their keys are encoded differently. Export the tables as SQL with "
-                "bkctl export and load that instead"
-            )
+            reason = inspector.obstacle(each, record, found.get(name) if tables.has(each) else None)
+            if reason is not None:
+                self._stale.append(each)
+                self._records[each.new_name] = TableProgress()
+            if reason:
+                self._warn(f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again")
+        self._progress.tables = list(self._records.values())
+        for name, record in self._records.items():
+            tables.notes[name] += record.notes
+            self._taken_up += record.size
 
     def estimate(self) -> None:
         """Estimate each table's row count and size from backupmeta, for a dry run's report.
@@ -288,142 +237,209 @@ class _TableRestore:
         Tables whose size cannot be derived from backupmeta get no estimate.
         """
         known = KnownSizes(self._plan)
-        for each in self._tables.with_rows:
-            if (size := known.of(_physical_ids(each.table))) is not None:
+        for each in self._tables.remaining:
+            if each.has_rows and (size := known.of(physical_ids(each.table))) is not None:
                 self._sizes[each.new_name] = size
 
     def restore(self, movers: RewritePool) -> None:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
-        is_done = False
+        into = self._request.into
         try:
-            self._load(self._create(), movers)
-            self._complete_tables()
+            self._begin()
+            created = self._create()
+            self._load(created, self._hosts or movers)
+            self._complete_tables(created)
             interrupts.settle()
-            tables = self._tables.with_rows
-            self._tables.finish([each for each in tables if each.new_name not in self._problems])
-            is_done = True
-        finally:
-            if not is_done or self._problems:
-                self._warn_about_incomplete_tables()
-
-    def _warn_about_incomplete_tables(self) -> None:
-        removal = "; ".join(self._tables.removal)
-        if removal:
-            self._warn(
-                f"the restore left incomplete objects in the cluster; remove them with: {removal}"
-            )
-
-    def _create(self) -> list[Moving]:
-        """Create the empty tables, and return the mappings from old to new key prefixes.
-
-        The mappings are sorted by new key. If no table can be restored, drop what was created and
-        raise UsageError.
-        """
-        self._tables.create()
-        found: list[Moving] = []
-        try:
-            for each, created in self._read_created():
-                if reason := self._find_obstacle(each, created):
-                    self._tables.leave_out(each, reason)
-                elif each.has_rows:
-                    self._created[each.new_name] = created
-                    self._tables.notes[each.new_name] += [
-                        f"{what} was not restored" for what in losses(each.table, created)
-                    ]
-                    parts = enumerate(moved_parts(each.table, created))
-                    skipped = {index.id for index in self._unreliable(each)}
-                    found += [
-                        Moving(each, created, number, part)
-                        for number, part in parts
-                        if part.old.index_id not in skipped
-                    ]
-            self._check_any_remains()
-        except UsageError:
-            self._tables.drop()
+            self._publish()
+        except BaseException as e:
+            if self._checkpoint.state is not None:
+                warn_of_stopped_stores(into.pd, into.tls, self._warn, e)
+                self._warn(f"the restore did not finish; {self._advice()}")
             raise
-        return sorted(found, key=lambda moving: moving.part.new.prefix)
-
-    def _read_created(self) -> Iterator[tuple[ChosenTable, Table]]:
-        """Yield each created table and sequence with its metadata in the target cluster."""
-        schemas = SchemaReader(Reader(LAYOUT, self._pd, self._pd.tso()).pairs)
-        wanted = {each.new_name[0].lower() for each in self._chosen}
-        tables = schemas.all_tables(Needed(lambda database: database.name.lower() in wanted))
-        existing = {(each.database.name.lower(), each.name.lower()): each for each in tables}
-        schemas.read_counters(existing.values())
         for each in self._tables.remaining:
-            if each.table.view is not None:
-                continue
-            database, name = self._tables.temporary_name(each)
-            info = existing.get((database.lower(), name.lower()))
-            if info is None:
-                raise UsageError(
-                    f"{self._request.sql} created {database}.{name}, but the cluster at "
-                    f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
-                    "refer to the same cluster"
-                )
-            yield each, read_model(schemas.table_info_with_counters(info), each.display_name)
-
-    def _find_obstacle(self, each: ChosenTable, created: Table) -> str:
-        """Return how a newly created table differs from its definition in the backup.
-
-        Return an empty string if it matches, so that the backup's data can be loaded into it.
-        """
-        compare = differences if each.has_rows else find_low_counters
-        if problems := list(compare(each.table, created)):
-            return (
-                "TiDB creates it differently from the definition in the backup "
-                f"({'; '.join(problems)}); restore it into a TiDB with the version and settings "
-                "of the source cluster"
+            if each.has_rows:
+                record = self._records[each.new_name]
+                self._sizes[each.new_name] = TableSize(record.rows, record.size)
+        if self._problems:
+            self._warn(
+                "not all tables passed the checks. --resume checks them again, and loads those "
+                f"again that you drop first; {self._advice()}"
             )
-        return ""
+        else:
+            self._checkpoint.finish()
 
-    def _complete_tables(self) -> None:
-        """Finish the tables after their data has been ingested.
+    def _advice(self) -> str:
+        """Say how to continue the restore, and how to give it up."""
+        advice = ["it cannot be resumed"]
+        if self._checkpoint.is_kept:
+            advice = [f"to continue, {how_to_resume(self._request.into.what, self._plan)}"]
+        if removal := "; ".join(self._tables.removal):
+            advice.append(f"To give it up, remove its incomplete objects with: {removal}")
+        return ". ".join(advice)
 
-        Have TiDB build the indexes that were not loaded from the backup, check every table, and
-        advance its ID counters. Failures are recorded per table.
+    def _begin(self) -> None:
+        """Record the temporary names and the databases to create, and drop what cannot be kept."""
+        missing = set(self._tables.missing_databases())
+        places = {each.new_name[0]: place for place, each in enumerate(self._tables.chosen)}
+        databases = {*self._progress.databases, *(places[name] for name in missing)}
+        self._progress.databases = sorted(databases)
+        self._checkpoint.begin(self._progress)
+        for each in self._stale:
+            self._tables.discard(each)
+
+    def _create(self) -> dict[TableName, Table]:
+        """Create the missing tables, and return the definitions of all unfinished ones.
+
+        If no table can be restored, drop what was created and raise UsageError.
         """
+        tables = self._tables
+        new = {each.new_name for each in tables.create()}
+        try:
+            created = self._read_created()
+            for each in tables.unpublished:
+                if each.new_name in new:
+                    self._accept(each, created[each.new_name])
+                elif each.table.sequence is not None:
+                    self._records[each.new_name].id = created[each.new_name].id
+            self._check_any_remains()
+            self._parts = {
+                each.new_name: self._source.loaded_parts(each, created[each.new_name])
+                for each in tables.with_rows
+                if self._records[each.new_name].stage < Stage.LOADED
+            }
+        except UsageError:
+            if not self._request.into.resume:
+                tables.drop()
+                self._checkpoint.finish()
+            raise
+        self._checkpoint.save()
+        return created
+
+    def _accept(self, each: ChosenTable, created: Table) -> None:
+        """Record a new table, or leave it out if the backup's data cannot be loaded into it."""
+        compare = differences if each.has_rows else find_low_counters
+        if problems := "; ".join(compare(each.table, created)):
+            self._tables.leave_out(
+                each,
+                f"TiDB creates it differently from the definition in the backup ({problems}); "
+                "restore it into a TiDB with the version and settings of the source cluster",
+            )
+            return
+        record, notes = self._records[each.new_name], self._tables.notes[each.new_name]
+        record.stage, record.id = Stage.CREATED, created.id
+        if each.has_rows:
+            notes += [f"{what} was not restored" for what in losses(each.table, created)]
+            unmoved = [*indexes_to_rebuild(each.table, created), *self._source.unreliable(each)]
+            record.rebuilt = tuple(sorted({index.id for index in unmoved}))
+            record.last_index_id = max((index.id for index in created.indexes), default=0)
+            record.source = self._digests[each.new_name]
+            record.definition, record.notes = definition_digest(created), tuple(notes)
+
+    def _read_tables(self, names: Iterable[TableName]) -> dict[TableName, Table]:
+        """Return the current definitions and counters of those of the tables that exist."""
+        wanted = {folded(name): name for name in names}
+        databases = {database for database, _ in wanted}
+        schemas = SchemaReader(Reader(LAYOUT, self._pd, self._pd.tso()).pairs)
+        found = {
+            wanted[name]: info
+            for info in schemas.all_tables(Needed(lambda each: each.name.lower() in databases))
+            if (name := folded((info.database.name, info.name))) in wanted
+        }
+        schemas.read_counters(found.values())
+        return {
+            name: read_model(schemas.table_info_with_counters(info), ".".join(name))
+            for name, info in found.items()
+        }
+
+    def _read_created(self) -> dict[TableName, Table]:
+        """Return the definitions of the unfinished tables and sequences, by their final names."""
+        tables = self._tables
+        names = {tables.temporary_name(e): e.new_name for e in tables.unpublished if tables.has(e)}
+        found = self._read_tables(names)
+        for name in names.keys() - found.keys():
+            raise UsageError(
+                f"{self._request.sql} created {'.'.join(name)}, but the cluster at "
+                f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
+                "refer to the same cluster"
+            )
+        return {names[name]: table for name, table in found.items()}
+
+    def _load(self, created: dict[TableName, Table], workers: HostWork | RewritePool) -> None:
+        """Ingest the slices that no earlier run has ingested."""
+        parts: list[Moving] = []
+        loading: dict[int, tuple[TableProgress, Slicing]] = {}
+        tables = [each for each in self._tables.with_rows if each.new_name in self._parts]
+        for each in tables:
+            table, record = created[each.new_name], self._records[each.new_name]
+            own = self._parts[each.new_name]
+            slicing = Slicing(own.values(), self._borders)
+            record.use_slicing(slicing.digest)
+            loading[table.id] = record, slicing
+            parts += (Moving(each, table, number, part) for number, part in own.items())
+
+        def is_loaded(moving: Moving, keys: KeyRange) -> bool:
+            record, slicing = loading[moving.made.id]
+            return slicing.number(keys.start_key) in record.slices
+
+        def on_loaded(job: Slice, made: SliceMade) -> None:
+            (record, slicing), now = loading[job.new.id], self._pd.tso()
+            with self._checkpoint.changing():
+                record.add_slice(slicing.number(job.source.keys.start_key), made, now)
+
+        into = replace(self._request.into, region_size=self._progress.region_size)
+        parts.sort(key=lambda moving: moving.part.new.prefix)
+        loader = TableLoader(into, self._plan, self._stores, workers, self._warn)
+        loader.load(parts, on_loaded, is_loaded)
+        with self._checkpoint.changing():
+            for each in tables:
+                record = self._records[each.new_name]
+                changing = changing_indexes(each.table, record)
+                record.definition = definition_digest(created[each.new_name], changing)
+                record.stage = Stage.LOADED
+        self._checkpoint.flush()
+
+    def _complete_tables(self, created: dict[TableName, Table]) -> None:
+        """Have TiDB complete and check the loaded tables. Failures are recorded per table."""
+        completer = TableCompleter(self._sql, self._tables)
         wanted: dict[TableName, Table] = {}
         for each in self._tables.with_rows:
-            created, name = self._created[each.new_name], quoted(*self._tables.temporary_name(each))
+            name, record = each.new_name, self._records[each.new_name]
+            is_checked = record.stage >= Stage.CHECKED
             try:
-                unmoved = [*indexes_to_rebuild(each.table, created), *self._unreliable(each)]
-                indexes = [index for index in each.table.indexes if index in unmoved]
-                if not self._tables.rebuild_indexes(each, indexes):
-                    self._inexact.append(f"table {each.display_name}: rows violate a unique index")
-                problem = self._tables.problem_with(each, self._sizes[each.new_name].rows)
-                if not problem and not each.table.temp_table_type:
-                    wanted[each.new_name] = with_ids_in_use(self._sql, name, each.table)
-                    raise_counters(self._sql, name, wanted[each.new_name], created)
-                    if (damage := self._damage.get(each.new_name)) and damage.has_doubted_counters:
-                        self._tables.raise_lost_counters(each)
+                if not is_checked:
+                    record.is_exact = completer.rebuild_indexes(each, record, created[name])
+                if problem := completer.problem_with(each, record.rows, is_checked=is_checked):
+                    self._problems[name] = problem
+                    continue
+                with self._checkpoint.changing():
+                    record.stage, record.notes = Stage.CHECKED, tuple(self._tables.notes[name])
+                if not each.table.temp_table_type:
+                    doubted = self._source.has_doubted_counters(each)
+                    wanted[name] = completer.raise_counters(each, created[name], doubted=doubted)
             except StatementRejectedError as e:
-                problem = f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
-            if problem:
-                self._problems[each.new_name] = problem
-        for each, found in self._read_created():
-            if low := list(find_low_counters(wanted.get(each.new_name, found), found)):
-                self._problems.setdefault(each.new_name, "; ".join(low))
+                self._problems[name] = (
+                    f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
+                )
+        self._check_seconds = completer.check_seconds
+        for name, found in self._read_created().items():
+            if low := list(find_low_counters(wanted.get(name, found), found)):
+                self._problems.setdefault(name, "; ".join(low))
 
-    def _load(self, parts: Sequence[Moving], movers: RewritePool) -> None:
-        self._sizes = {each.new_name: TableSize(0, 0) for each in self._tables.with_rows}
-        workers = self._hosts or movers
-        loader = TableLoader(self._request.into, self._plan, self._stores, workers, self._warn)
-        loader.load(parts, self._count)
-
-    def _count(self, job: Slice, made: SliceMade) -> None:
-        name = self._names[job.old.id]
-        before = self._sizes[name]
-        self._sizes[name] = TableSize(before.rows + made.rows, before.size + made.size)
+    def _publish(self) -> None:
+        finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
+        for each in finished:
+            self._records[each.new_name].stage = Stage.PUBLISHED
+        self._checkpoint.save()
+        publish(self._sql, self._tables, [each for each in finished if each.has_rows])
 
     def result(self, started_at: float) -> TablesResult:
         """Return each table's names, row count, size, notes and error, and the elapsed time."""
-        tables = []
-        for each in self._chosen:
-            problem = self._problems.get(each.new_name, "")
-            left_out = self._tables.left_out.get(each.new_name, "")
+        tables, inexact = [], list(self._source.problems)
+        for each in self._source.chosen:
+            name = each.new_name
+            problem, left_out = self._problems.get(name, ""), self._tables.left_out.get(name, "")
             kind = "view" if each.table.view else "sequence" if each.table.sequence else "table"
-            size = self._sizes.get(each.new_name)
+            size = self._sizes.get(name)
             tables.append(
                 RestoredTable(
                     ".".join(each.old_name),
@@ -431,28 +447,21 @@ class _TableRestore:
                     kind,
                     size.rows if size else None,
                     size.size if size else None,
-                    () if left_out else tuple(self._tables.notes[each.new_name]),
+                    () if left_out else (*self._source.notes[name], *self._tables.notes[name]),
                     problem,
                     ".".join(self._tables.temporary_name(each)) if problem else "",
                     left_out,
                 )
             )
-        seconds = round(time.monotonic() - started_at, 3)
-        checks = round(self._tables.check_seconds, 3)
-        cluster_id, problems = self._pd.cluster_id, tuple(self._inexact)
+            if not self._records[name].is_exact:
+                inexact.append(f"table {each.display_name}: rows violate a unique index")
         return TablesResult(
-            self._plan, cluster_id, tuple(tables), (), seconds, checks, problems, self._route
-        )
-
-
-def _physical_ids(table: Table) -> tuple[int, ...]:
-    return table.id, *(each.id for each in table.partitions)
-
-
-def _check_has_tables(reader: ChainReader) -> None:
-    _, meta = reader.newest
-    if meta.is_raw_kv or meta.api_version == API_V2:
-        raise UsageError(
-            "cannot restore with --tidb: the backup contains RawKV or API V2 data, and --tidb "
-            "supports only TiDB tables in API V1; remove --tidb"
+            self._plan,
+            self._pd.cluster_id,
+            tuple(tables),
+            seconds=round(time.monotonic() - started_at, 3),
+            check_seconds=round(self._check_seconds, 3),
+            problems=tuple(inexact),
+            route=self._route,
+            taken_up=self._taken_up,
         )

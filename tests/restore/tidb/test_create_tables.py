@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.publish_tables import publish
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.compare_created import losses
 from bkctl.tidb.schema.table_info import Table, read_model
@@ -42,7 +43,7 @@ def restored(table: Table, tidb: Tidb65) -> NewTables:
     chosen = [ChosenTable(NAME, NAME, {}, table, tuple(table.foreign_keys))]
     tables = NewTables(cast(SqlClient, tidb), chosen, 1)
     tables.create()
-    tables.finish(tables.with_rows)
+    publish(cast(SqlClient, tidb), tables, tables.with_rows)
     return tables
 
 

@@ -159,7 +159,7 @@ def test_a_corrupt_file_is_reported_and_its_table_does_not_get_its_final_name(
         failed = restore(Made(copied, made.models), cluster, sql, "--filter", "shop.orders")
         assert failed.code == 5
         assert damaged.name in failed.stderr
-        assert "objects in the cluster; remove them with: DROP TABLE" in failed.stderr
+        assert "remove its incomplete objects with: DROP TABLE" in failed.stderr
         assert ("shop", "orders") not in tidb.tables
 
 
@@ -272,7 +272,5 @@ def test_a_failure_prints_the_sql_that_drops_incomplete_tables(made: Made, tmp_p
         sql.answer = answer
         failed = restore(made, cluster, sql, "--filter", "shop.by_id")
         assert failed.code == 1, failed.stdout + failed.stderr
-        assert (
-            "objects in the cluster; remove them with: DROP TABLE `shop`.`by_id_rest"
-            in failed.stderr
-        )
+        assert "with --resume, and select the backup with --name all. " in failed.stderr
+        assert "remove its incomplete objects with: DROP TABLE `shop`.`by_id_rest" in failed.stderr

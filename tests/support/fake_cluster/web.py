@@ -196,9 +196,15 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
 def _store(state: State, store: Store) -> object:
     labels = [{"key": "engine", "value": "tiflash"}] if store.is_tiflash else []
     leaders = sum(region.leader.store_id == store.id for region in state.regions)
+    replicas = sum(peer.store_id == store.id for region in state.regions for peer in region.peers)
     return {
-        "store": {"id": store.id, "state_name": store.state_name, "labels": labels},
-        "status": {"leader_count": leaders},
+        "store": {
+            "id": store.id,
+            "address": store.address,
+            "state_name": store.state_name,
+            "labels": labels,
+        },
+        "status": {"leader_count": leaders, "region_count": replicas},
     }
 
 

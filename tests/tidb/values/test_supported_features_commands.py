@@ -196,7 +196,7 @@ def test_a_table_that_fails_its_check_does_not_stop_the_others(
         assert f"next AUTO_INCREMENT value would be 1 instead of {HIGH + 1}" in done.stdout
         high, plain = sorted(name for _, name in into.tidb.tables)
         assert (high.startswith("high_restoring_"), plain) == (True, "plain")
-        assert done.stderr.endswith(f"remove them with: DROP TABLE `shop`.`{high}`\n")
+        assert done.stderr.endswith(f"objects with: DROP TABLE `shop`.`{high}`\n")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,163 @@
+"""The tables that `restore --tidb` selects in a backup, and what the backup has of them."""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Collection
+
+from bkctl.errors import UsageError
+from bkctl.repository.read.chain_damage import keys_of
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.damaged_tables import (
+    DamageFinder,
+    TableDamage,
+    describe_lost_definitions,
+    describe_table_damage,
+)
+from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.restore.tidb.progress import digest_of
+from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.store.datadir.store_ident import API_V2
+from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName
+from bkctl.tidb.row.collations import new_collations
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.table_info import Index, Table
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import table_prefix
+
+
+class BackedUpTables:
+    """The `chosen` tables, views and sequences of a backup chain.
+
+    `notes` says what the restore omits of each, and how it is damaged. `problems` are about tables
+    that a damaged backup may have lost entirely, and about sequences with damaged counters.
+    """
+
+    def __init__(
+        self,
+        what: RestoreRequest,
+        plan: RestorePlan,
+        renames: Renames,
+        empty_indexes: Collection[tuple[int, int]],
+    ) -> None:
+        """Select the tables, or raise UsageError. `empty_indexes` are table and index IDs."""
+        self._plan, self._empty_indexes = plan, empty_indexes
+        self.reader = ChainReader(plan.loaded, what.cipher)
+        newest, self._meta = self.reader.newest
+        if self._meta.is_raw_kv or self._meta.api_version == API_V2:
+            raise UsageError(
+                "cannot restore with --tidb: the backup contains RawKV or API V2 data, and --tidb "
+                "supports only TiDB tables in API V1; remove --tidb"
+            )
+        self._schemas = SchemaReader(ChainReader(plan.schemas, what.cipher).pairs)
+        wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
+        self.chosen = choose_tables(self._schemas, newest, wanted, renames, self.reader.end_ts)
+        self._usable = [each for each in self.chosen if not each.refusal]
+        self.notes = {each.new_name: list(each.notes) for each in self.chosen}
+        self.problems: list[str] = []
+        self._damage: dict[TableName, TableDamage] = {}
+        if plan.losses:
+            self._examine_damage(wanted)
+
+    def _examine_damage(self, wanted: TableFilter) -> None:
+        """Find the selected tables that lost, uncertain or older keys affect, and note that."""
+        losses = self._plan.losses
+        if databases := self._schemas.databases:
+            selected = [each for each in databases if wanted.may_take_from(each.name)]
+            self.problems += describe_lost_definitions(losses, selected)
+        finder = DamageFinder(losses, self.reader)
+        for each in self._usable:
+            database_id = each.database_info["id"]
+            assert isinstance(database_id, int)
+            if finder.affects(database_id, physical_ids(each.table)):
+                damage = self._damage[each.new_name] = finder.examine(database_id, each.table)
+                notes = self.notes[each.new_name]
+                notes += describe_table_damage(each.table, damage)
+                if names := [repr(index.name.text) for index in self.unreliable(each)]:
+                    notes.append(f"TiDB builds these indexes from the rows: {', '.join(names)}")
+                if each.table.sequence is not None and damage.has_doubted_counters:
+                    self.problems.append(f"table {each.display_name}: its counter is damaged")
+
+    def unreliable(self, each: ChosenTable) -> list[Index]:
+        """Return the indexes whose entries in the backup may disagree with the table's rows."""
+        damage = self._damage.get(each.new_name)
+        return [
+            index
+            for index in each.table.indexes
+            if (each.table.id, index.id) in self._empty_indexes
+            or (damage is not None and not damage.is_consistent(index))
+        ]
+
+    def has_doubted_counters(self, each: ChosenTable) -> bool:
+        """Return whether a table's ID counters in the backup are damaged."""
+        damage = self._damage.get(each.new_name)
+        return damage is not None and damage.has_doubted_counters
+
+    def loaded_parts(self, each: ChosenTable, created: Table) -> dict[int, MovedPart]:
+        """Return the rows and indexes to load into a table, by their position in `moved_parts`."""
+        skipped = {index.id for index in self.unreliable(each)}
+        parts = enumerate(moved_parts(each.table, created))
+        return {number: part for number, part in parts if part.old.index_id not in skipped}
+
+    def digests(self) -> dict[TableName, str]:
+        """Return a digest for each table that changes with its definition or its files."""
+        hashes = {
+            each.new_name: hashlib.sha256(digest_of((each.table, self.unreliable(each))).encode())
+            for each in self._usable
+        }
+        owners = sorted(
+            (table_prefix(table_id + 1), table_prefix(table_id), each.new_name)
+            for each in self._usable
+            for table_id in physical_ids(each.table)
+        )
+        ends = [end for end, _, _ in owners]
+        for planned in self._plan.files:
+            keys = planned.keys
+            for place in range(bisect_right(ends, keys.start_key), len(owners)):
+                _, start, name = owners[place]
+                if keys.end_key and keys.end_key <= start:
+                    break
+                hashes[name].update(planned.file.sha256 + bytes([planned.repaired is not None]))
+        return {name: digest.hexdigest()[:16] for name, digest in hashes.items()}
+
+    def check_covered(self) -> None:
+        """Raise UsageError if the backup does not cover all keys of a selected table.
+
+        A backup may be missing Regions that another store leads. Backups taken by br always cover
+        the tables that they list. Lost keys are accepted, and so is any gap of a partial backup
+        that leaves some of a table.
+        """
+        lost = keys_of(self._plan.losses.lost)
+        for each in self._usable if self._schemas.databases else ():
+            if self.reader.is_partial and each.new_name in self._damage:
+                continue
+            for table_id in physical_ids(each.table) if each.has_rows else ():
+                keys = table_prefix(table_id), table_prefix(table_id + 1)
+                if self.reader.not_covered(*keys) - lost:
+                    raise UsageError(
+                        f"{'.'.join(each.old_name)} is not completely covered by the backup "
+                        "(bkctl show lists the gaps), so it cannot be restored. Select other "
+                        "tables with --filter"
+                    )
+
+    def check_collations(self, *, in_cluster: bool) -> None:
+        """Raise UsageError unless the backup uses TiDB's new collations as they are `in_cluster`.
+
+        They change how keys are encoded. The check passes if the backup's setting is unknown.
+        """
+        recorded = self._meta.tables.new_collations if self._meta.tables else ""
+        in_backup = recorded.lower() == "true" if recorded else new_collations(self._schemas)
+        if in_backup is not None and in_backup != in_cluster:
+            raise UsageError(
+                "cannot restore the tables: new_collations_enabled_on_first_bootstrap is "
+                f"{str(in_backup).lower()} in the backup, but {str(in_cluster).lower()} in the "
+                "cluster, so their keys are encoded differently. Export the tables as SQL with "
+                "bkctl export and load that instead"
+            )
+
+
+def physical_ids(table: Table) -> tuple[int, ...]:
+    """Return the IDs of a table and its partitions."""
+    return table.id, *(each.id for each in table.partitions)

@@ -1,0 +1,185 @@
+"""Has TiDB complete the loaded tables of a restore: it builds indexes, checks, and sets counters.
+
+Every step can be interrupted and repeated. An index that is already built is recognized by its ID,
+which is higher than those that the table was created with.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable
+
+from msgspec.structs import replace
+
+from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
+from bkctl.restore.tidb.progress import TableProgress
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.schema import repair_statements as repair
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.table_info import Index, Name, Table
+from bkctl.tikv.sql import SqlClient, StatementRejectedError
+
+_DUPLICATE_ENTRY, _UNKNOWN_INDEX = 1062, 1176
+_WEAK_PRIMARY = "former_primary_key"
+_INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a syntax error
+
+
+def changing_indexes(table: Table, record: TableProgress) -> set[str]:
+    """Return the lower-case names of the indexes that `rebuild_indexes` may add or drop."""
+    names = {index.name.folded for index in _plan(table, "", record).indexes}
+    return names | {repair.free_index_name(table), _WEAK_PRIMARY} if names else names
+
+
+def _plan(table: Table, name: str, record: TableProgress) -> repair.Rebuild:
+    indexes = [index for index in table.indexes if index.id in record.rebuilt]
+    return repair.plan_rebuild(replace(table, cache_table_status=0), name, indexes)
+
+
+def _is_like(built: Index, index: Index) -> bool:
+    """Return whether an index that TiDB has built has the columns and the uniqueness of `index`."""
+    return built.is_unique == index.is_unique and [
+        (each.name.folded, each.length) for each in built.columns
+    ] == [(each.name.folded, each.length) for each in index.columns]
+
+
+class TableCompleter:
+    """Runs the statements that complete loaded tables, under their temporary names.
+
+    Its methods raise StatementRejectedError if TiDB rejects a statement. `check_seconds` is the
+    time spent in ADMIN CHECK TABLE.
+    """
+
+    def __init__(self, sql: SqlClient, tables: NewTables) -> None:
+        self._sql, self._tables = sql, tables
+        self.check_seconds = 0.0
+
+    def _name(self, each: ChosenTable) -> str:
+        return quoted(*self._tables.temporary_name(each))
+
+    def _run(self, statements: Iterable[str]) -> None:
+        for statement in statements:
+            self._sql.rows(statement)
+
+    def rebuild_indexes(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
+        """Build the indexes that were not loaded; return whether all are as they were.
+
+        `found` is the table's current definition. A unique index that the rows violate becomes an
+        ordinary one, with a note, so that no row is dropped.
+        """
+        name, table = self._name(each), each.table
+        rebuild, is_exact = _plan(table, name, record), True
+        present = {index.name.folded: index for index in found.indexes}
+        stand_in = repair.free_index_name(table)
+        cleanup = [f"ALTER TABLE {name} DROP INDEX {quoted(stand_in)}"] * (stand_in in present)
+        for statement in rebuild.before:
+            try:
+                self._sql.rows(statement)
+            except StatementRejectedError as e:
+                # An earlier run may have dropped the index in order to replace it.
+                if e.code != _UNKNOWN_INDEX:
+                    raise
+        for index in rebuild.indexes:
+            own = present.get(index.name.folded)
+            if (
+                own is not None
+                and own.id > record.last_index_id
+                and own.is_unique == index.is_unique
+            ):
+                if index.is_primary:  # Dropping its stand-in is the last step.
+                    self._run(cleanup)
+                    cleanup = []
+                continue
+            statements = repair.replace_index(table, name, index)
+            if cleanup and _is_like(present[stand_in], index):
+                # Its replacement is built, and it may have been dropped.
+                statements, cleanup = statements[1 if own else 2 :], []
+            elif own is None:
+                statements = [repair.add_index(table, name, index)]
+            else:
+                statements, cleanup = [*cleanup, *statements], []
+            try:
+                self._run(statements)
+            except StatementRejectedError as e:
+                if e.code != _DUPLICATE_ENTRY:
+                    raise
+                self._weaken(each, index, present.keys())
+                is_exact = False
+        self._run(cleanup)
+        # Otherwise another index may take the place of the primary key, and must stay visible.
+        if is_exact:
+            self._run(rebuild.after)
+        return is_exact
+
+    def _weaken(self, each: ChosenTable, index: Index, present: Collection[str]) -> None:
+        """Replace a unique index by an ordinary one, and note how to get it back.
+
+        `present` has the names of the table's indexes before the rebuild.
+        """
+        table, name, final = each.table, self._name(each), quoted(*each.new_name)
+        # An index on an expression has been dropped already.
+        if index.name.folded in present and not repair.is_expression(table, index):
+            self._sql.rows(f"ALTER TABLE {name} DROP INDEX {quoted(index.name.text)}")
+        own = Name(_WEAK_PRIMARY) if index.is_primary else index.name
+        weak = replace(index, name=own, is_unique=False, is_primary=False, is_global=False)
+        if not (index.is_primary and _WEAK_PRIMARY in present):
+            self._sql.rows(repair.add_index(table, name, weak))
+        statements = repair.replace_index(table, final, index)
+        if index.is_primary:
+            drop = f"ALTER TABLE {final} DROP INDEX {quoted(own.text)}"
+            statements = [repair.add_index(table, final, index), drop]
+        self._tables.notes[each.new_name].append(
+            f"index {index.name.text!a} is not unique, because rows conflict; list them with: "
+            f"{repair.duplicates_query(table, final, index)}; remove the outdated ones, and run: "
+            f"{'; '.join(statements)}"
+        )
+
+    def problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
+        """Count a table's `rows`, and run ADMIN CHECK TABLE unless the table `is_checked`.
+
+        Return a description of the problem, or an empty string if the table passes.
+        """
+        name = self._name(each)
+        try:
+            count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
+            if count != rows:
+                return f"the restored table has {count:,} rows, but the backup has {rows:,}"
+            # TiDB cannot check temporary tables, and stores no rows of them.
+            if not is_checked and not each.table.temp_table_type:
+                started_at = time.monotonic()
+                try:
+                    self._check_table(name)
+                finally:
+                    self.check_seconds += time.monotonic() - started_at
+        except StatementRejectedError as e:
+            return f"the restored table failed TiDB's check: {e}"
+        return ""
+
+    def _check_table(self, name: str) -> None:
+        """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails.
+
+        TiDB's fast mode of this statement does not work if a name contains a backquote or `*/`.
+        Such a table is checked in the slower mode, which compares it row by row.
+        """
+        try:
+            self._sql.rows(f"ADMIN CHECK TABLE {name}")
+        except StatementRejectedError as e:
+            if e.code not in _INVALID_QUERY:
+                raise
+            self._sql.rows("SET SESSION tidb_enable_fast_table_check = OFF")
+            try:
+                self._sql.rows(f"ADMIN CHECK TABLE {name}")
+            finally:
+                self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
+
+    def raise_counters(self, each: ChosenTable, found: Table, *, doubted: bool) -> Table:
+        """Raise a table's ID counters, and return its definition with the required values.
+
+        If the backup's counters are `doubted`, all are raised above the IDs in the rows.
+        """
+        name = self._name(each)
+        wanted = with_ids_in_use(self._sql, name, each.table)
+        raise_counters(self._sql, name, wanted, found)
+        if doubted:
+            self._run(repair.raise_counter_statements(each.table, name))
+        return wanted

@@ -1,0 +1,80 @@
+"""The request and the result of `restore --tidb`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from bkctl.maintain.check.file import Finding
+from bkctl.restore.cluster.hosts import Route
+from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.plan import RestorePlan
+from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.tikv.sql import SqlServer
+
+
+class TablesRequest(Struct, frozen=True):
+    """The options of `restore --tidb`, which restores tables into a running TiDB cluster.
+
+    - `into`: the backup to restore, and the target cluster.
+    - `sql`: the cluster's TiDB server.
+    - `renames`: any new table names.
+    - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
+    """
+
+    into: ClusterRequest
+    sql: SqlServer
+    renames: Renames
+    empty_indexes: frozenset[tuple[int, int]] = frozenset()
+
+
+class RestoredTable(Struct, frozen=True):
+    """The outcome of restoring one table, view or sequence into TiDB.
+
+    - `old_name`, `new_name`: its names in the backup and in the cluster.
+    - `rows`, `size`: the row count and the bytes of keys and values; None if unknown, and for
+      views and sequences.
+    - `notes`: how the restored table differs from the original.
+    - `problem`: describes a check that failed after the data was loaded.
+    - `temporary`: the temporary name that the table keeps after a failed check.
+    - `left_out`: the reason why the table is not restored at all.
+    """
+
+    old_name: str
+    new_name: str
+    kind: str
+    rows: int | None = None
+    size: int | None = None
+    notes: tuple[str, ...] = ()
+    problem: str = ""
+    temporary: str = ""
+    left_out: str = ""
+
+
+class TablesResult(Struct, frozen=True):
+    """The outcome of `restore --tidb`, with one entry per table in `tables`.
+
+    `findings` lists corruption in the backup. If there is any, no table was created.
+    `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE. `problems` are
+    about tables that a damaged backup may have lost entirely, or that are not as they were defined.
+    `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
+    """
+
+    plan: RestorePlan
+    cluster_id: int = 0
+    tables: tuple[RestoredTable, ...] = ()
+    findings: tuple[Finding, ...] = ()
+    seconds: float = 0.0
+    check_seconds: float = 0.0
+    problems: tuple[str, ...] = ()
+    route: Route = Route()
+    taken_up: int = 0
+
+    @property
+    def is_different(self) -> bool:
+        """Whether any restored table failed a final check, such as ADMIN CHECK TABLE."""
+        return any(each.problem for each in self.tables)
+
+    @property
+    def left_out(self) -> list[RestoredTable]:
+        """The selected tables that could not be restored and were skipped."""
+        return [each for each in self.tables if each.left_out]

@@ -1,0 +1,141 @@
+"""What the checkpoint of `restore --tidb` records about each table.
+
+A step that cannot simply be repeated is stored before it begins: the temporary names before any
+table is created, LOADED before any index is replaced, and PUBLISHED before the tables are renamed.
+Everything else is stored some time after it has happened.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import IntEnum
+
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from bkctl.restore.cluster.checkpoint import Numbers
+from bkctl.restore.tidb.load import slice_starts
+from bkctl.restore.tidb.rewrite_worker import SliceMade
+from bkctl.tidb.rewrite.id_mapping import MovedPart
+from bkctl.tidb.schema.table_info import Column, Name, Table
+from bkctl.tikv.changed_ranges import KeyRange
+
+# The column flags that say whether a column is in a primary key, a unique index or another index.
+_INDEX_FLAGS = 2 | 4 | 8
+
+
+class Stage(IntEnum):
+    """How far a table has come."""
+
+    NEW = 0
+    CREATED = 1
+    LOADED = 2
+    CHECKED = 3
+    PUBLISHED = 4
+
+
+class TableProgress(Struct, omit_defaults=True):
+    """The progress of one table, view or sequence.
+
+    - `id`, `definition`: its ID in the cluster, and the `definition_digest` that it must have.
+    - `source`: a digest of the table's definition and files in the backup.
+    - `rebuilt`: the IDs in the backup of the indexes that TiDB builds.
+    - `last_index_id`: the highest index ID that the table was created with.
+    - `slicing`, `slices`: the digest of its `Slicing`, and the numbers of the ingested slices.
+    - `rows`, `size`: the totals of those slices.
+    - `ts`: no record of those slices has a later commit timestamp.
+    - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
+    """
+
+    stage: Stage = Stage.NEW
+    id: int = 0
+    definition: str = ""
+    source: str = ""
+    rebuilt: tuple[int, ...] = ()
+    last_index_id: int = 0
+    slicing: str = ""
+    slices: Numbers = field(default_factory=Numbers)
+    rows: int = 0
+    size: int = 0
+    ts: int = 0
+    notes: tuple[str, ...] = ()
+    is_exact: bool = True
+
+    def use_slicing(self, digest: str) -> None:
+        """Forget the ingested slices if their numbers stand for other keys now."""
+        if digest != self.slicing:
+            self.slicing, self.slices, self.rows, self.size = digest, Numbers(), 0, 0
+
+    def add_slice(self, number: int, made: SliceMade, now: int) -> None:
+        """Record that a slice was completely ingested by the timestamp `now`."""
+        self.slices.add(number)
+        self.rows, self.size, self.ts = self.rows + made.rows, self.size + made.size, now
+
+
+class Progress(Struct):
+    """The progress of a restore of tables.
+
+    - `stamp`: the number in the temporary names.
+    - `region_size`: decides the slices, so a resumed restore keeps it.
+    - `tables`: one entry for each chosen table, in their order.
+    - `databases`: for each database that the restore creates, the position of one of its tables.
+    """
+
+    stamp: int
+    region_size: int
+    tables: list[TableProgress]
+    databases: list[int] = field(default_factory=list)
+
+
+def digest_of(value: object) -> str:
+    """Return a short digest of anything that can be written as JSON."""
+    # Names and defaults can have surrogates, which JSON's encoder refuses.
+    plain = ascii(msgspec.to_builtins(value, builtin_types=(bytes,)))
+    return hashlib.sha256(plain.encode()).hexdigest()[:16]
+
+
+def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> str:
+    """Return a digest of a table's IDs and definition, without what the restore itself changes."""
+
+    def unindexed(column: Column) -> Column:
+        return replace(column, type=replace(column.type, flags=column.type.flags & ~_INDEX_FLAGS))
+
+    return digest_of(
+        replace(
+            table,
+            name=Name(""),
+            cols=[unindexed(each) for each in table.cols or () if not each.hidden],
+            index_info=[e for e in table.index_info or () if e.name.folded not in changing_indexes],
+            max_col_id=0,
+            auto_inc_id=0,
+            auto_inc_id_extra=0,
+            auto_rand_id=0,
+        )
+    )
+
+
+class Slicing:
+    """Numbers the slices of one table, in the order of their keys in the backup."""
+
+    def __init__(self, parts: Iterable[MovedPart], borders: Sequence[bytes]) -> None:
+        """`parts` are the table's loaded rows and indexes, which the sorted `borders` divide."""
+        self._parts = sorted(parts, key=lambda part: part.old.prefix)
+        self._starts = [start for part in self._parts for start in slice_starts(part, borders)]
+        self.digest = digest_of(self._starts)
+
+    def number(self, start: bytes) -> int:
+        """Return the number of the slice that starts at this key of the backup."""
+        number = bisect_left(self._starts, start)
+        assert self._starts[number] == start
+        return number
+
+    def row_ranges(self, numbers: Numbers) -> Iterator[KeyRange]:
+        """Yield the keys that the rows of some slices have in the cluster."""
+        for part in self._parts:
+            first, last = self.number(part.old.prefix), bisect_left(self._starts, part.old.end)
+            for start, end in numbers.within(first, last) if part.has_rows else ():
+                upper = part.moved(self._starts[end]) if end < last else part.new.end
+                yield part.moved(self._starts[start]), upper

@@ -1,0 +1,107 @@
+"""Gives the checked tables of a restore their final names, and adds what refers to those names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from bkctl.restore.tidb.create_tables import NewTables, folded
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
+from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
+from bkctl.tikv.sql import SqlClient, StatementRejectedError
+
+
+def publish(sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable]) -> None:
+    """Rename the `checked` tables in one statement, add the foreign keys, and create the views.
+
+    What an earlier run has done of this is skipped.
+    """
+    if checked:
+        renames = ", ".join(
+            f"{quoted(*tables.temporary_name(each))} TO {quoted(*each.new_name)}"
+            for each in checked
+        )
+        sql.rows(f"RENAME TABLE {renames}")
+    names = {*tables.published, *(each.new_name for each in checked)}
+    finished = [each for each in tables.remaining if each.new_name in names or not each.has_rows]
+    tables.keep(finished)
+    for each, note in _add_foreign_keys(sql, tables, finished):
+        tables.notes[each.new_name].append(note)
+    _create_views(sql, tables)
+    tables.drop_unused_databases()
+
+
+def _add_foreign_keys(
+    sql: SqlClient, tables: NewTables, children: Sequence[ChosenTable]
+) -> Iterator[tuple[ChosenTable, str]]:
+    """Add the foreign keys of the restored tables.
+
+    Yield a note for each foreign key that is omitted, is not enforced, or adds an index.
+    """
+    keys = [(each, key) for each in children for key in each.foreign_keys]
+    if not keys:
+        return
+    setting = sql.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_foreign_key'")
+    will_enforce = bool(setting) and str(setting[0][1]).upper() in ("ON", "1")
+    new_names = {folded(each.old_name): each.new_name for each in tables.chosen}
+    old = [(key.database.text or each.old_name[0], key.table.text) for each, key in keys]
+    parents = [new_names.get(folded(name), name) for name in old]
+    existing = tables.existing(parents)
+    for (each, key), parent in zip(keys, parents, strict=True):
+        what = f"foreign key {key.name.text!a} to {'.'.join(parent)}"
+        statement = add_foreign_key(key, quoted(*each.new_name), quoted(*parent))
+        if folded(parent) not in existing:
+            yield each, f"{what} is left out: the referenced table does not exist"
+        elif will_enforce and not key.is_enforced:
+            why = "it was never enforced, and this TiDB would enforce it"
+            yield each, f"{what} is left out: {why}; to enforce it, run: {statement}"
+        else:
+            try:
+                if not _has_key(tables.published.get(each.new_name), key):
+                    sql.rows(statement)
+            except StatementRejectedError as e:
+                yield each, f"{what} is left out: {e}"
+                continue
+            if key.is_enforced and not will_enforce:
+                yield each, f"{what} is not enforced: tidb_enable_foreign_key is not ON"
+            if not _has_index_for(each.table, key):
+                yield each, f"{what} now has an index, which the original table did not have"
+
+
+def _create_views(sql: SqlClient, tables: NewTables) -> None:
+    """Create the views in several rounds, because a view can read another view."""
+    waiting = [each for each in tables.unpublished if each.table.view is not None]
+    while waiting:
+        failed = []
+        for each in waiting:
+            try:
+                sql.rows(create_statement(each.table, quoted(*each.new_name)))
+            except StatementRejectedError as e:
+                failed.append((each, e))
+        if len(failed) == len(waiting):
+            for each, error in failed:
+                reason = f"TiDB rejects the view: {error}; restore it with the tables it reads"
+                tables.leave_out(each, reason)
+            return
+        waiting = [each for each, _ in failed]
+
+
+def _has_key(table: Table | None, key: ForeignKey) -> bool:
+    return table is not None and any(e.name.folded == key.name.folded for e in table.foreign_keys)
+
+
+def _has_index_for(table: Table, key: ForeignKey) -> bool:
+    """Return whether an index starts with the complete columns of a foreign key.
+
+    If none does, ALTER TABLE adds one with the foreign key. CREATE TABLE does not if the key is not
+    enforced, as in TiDB 6.5, or if its column is the clustered integer primary key.
+    """
+    wanted, columns = [each.folded for each in key.cols or ()], table.cols or []
+
+    def covers(index: Index) -> bool:
+        parts = index.columns[: len(wanted)]
+        return [each.name.folded for each in parts] == wanted and all(
+            each.length == -1 or each.length >= columns[each.offset].type.length for each in parts
+        )
+
+    return any(map(covers, table.indexes))

@@ -1,0 +1,124 @@
+"""Decides what `restore --tidb --resume` keeps of the tables that an earlier run left behind.
+
+A temporary table is kept if it has the recorded IDs and definition, and if TiKV finds no commit in
+its loaded rows after the recorded timestamp. Otherwise it is restored again. A write to other keys
+is overwritten by the load, or fails the final row count or ADMIN CHECK TABLE, as does a delete that
+GC has removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from bkctl.errors import ClusterError, UsageError
+from bkctl.restore.tidb.complete_tables import changing_indexes
+from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.next_ids import find_low_counters
+from bkctl.restore.tidb.progress import Slicing, Stage, TableProgress, definition_digest
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.tablecodec import TablePart
+from bkctl.tikv.changed_ranges import ChangeFinder, KeyRange
+from bkctl.tikv.locks import LockResolver
+from bkctl.tikv.tikv import StoreClient
+
+
+def adopt_objects(
+    tables: NewTables, records: Mapping[TableName, TableProgress], found: Mapping[TableName, Table]
+) -> None:
+    """Tell `tables` which of the objects `found` in the cluster an earlier run has created."""
+    for each in tables.remaining:
+        record, final = records[each.new_name], found.get(each.new_name)
+        if final is not None and _is_own(each, record, final):
+            if record.stage is Stage.PUBLISHED:
+                tables.published[each.new_name] = final
+            elif each.table.sequence is not None:
+                tables.adopt(each)
+        elif each.has_rows and tables.temporary_name(each) in found:
+            tables.adopt(each)
+
+
+def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
+    """Return whether the object with the final name is this restore's, and not a user's."""
+    if record.id or each.has_rows:
+        return found.id == record.id
+    if each.table.view is not None:
+        return found.view is not None and found.view.select == each.table.view.select
+    own, other = each.table.sequence, found.sequence
+    assert own is not None
+    fields = ("start", "min_value", "max_value", "increment", "is_cycle", "comment")
+    return other is not None and all(getattr(own, name) == getattr(other, name) for name in fields)
+
+
+class Inspector:
+    """Finds out whether the work on an unfinished table or sequence can be continued."""
+
+    def __init__(
+        self,
+        tables: NewTables,
+        stores: StoreClient,
+        sources: Mapping[TableName, str],
+        slicing: Callable[[ChosenTable, Table], Slicing],
+    ) -> None:
+        """`sources` has the digests of the backup's tables; `slicing` gets the created table."""
+        self._tables, self._stores, self._sources, self._slicing = tables, stores, sources, slicing
+
+    def obstacle(self, each: ChosenTable, record: TableProgress, found: Table | None) -> str | None:
+        """Return None if the object `found` can be kept, or else the reason for a warning.
+
+        The reason is empty if no loaded data is lost. Raise UsageError if the options select other
+        data than before, and ClusterError if TiKV cannot tell whether the table was written to.
+        """
+        if found is None:
+            return "was dropped or renamed" if record.ts else ""
+        if (sequence := each.table.sequence) is not None:
+            is_complete = not sequence.is_cycle and not any(find_low_counters(each.table, found))
+            return None if record.id or is_complete else ""
+        if not record.ts:
+            return None if self._is_unchanged(each, record, found) else ""
+        if found.id != record.id:
+            return "was truncated or replaced"
+        if record.source != self._sources[each.new_name]:
+            raise UsageError(
+                f"cannot resume table {each.display_name}: the interrupted restore read other "
+                "files for it. Specify the same base backup, --log, --skip-damaged and --fill-from "
+                "as before. To load the table again instead, run DROP TABLE "
+                f"{quoted(*self._tables.temporary_name(each))} and repeat this command"
+            )
+        if not self._is_unchanged(each, record, found):
+            return "was altered"
+        if self._has_commits(each, self._loaded_rows(each, record, found), record.ts):
+            return "was written to"
+        return None
+
+    def _is_unchanged(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
+        changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
+        expected = record.source, record.definition
+        return (self._sources[each.new_name], definition_digest(found, changing)) == expected
+
+    def _loaded_rows(
+        self, each: ChosenTable, record: TableProgress, found: Table
+    ) -> list[KeyRange]:
+        if record.stage >= Stage.LOADED:
+            parts = [TablePart(one.id) for one in found.partitions] or [TablePart(found.id)]
+            return sorted((part.prefix, part.end) for part in parts)
+        slicing = self._slicing(each, found)
+        record.use_slicing(slicing.digest)
+        return sorted(slicing.row_ranges(record.slices))
+
+    def _has_commits(self, each: ChosenTable, ranges: Sequence[KeyRange], since: int) -> bool:
+        now, resolver = self._stores.pd.tso(), LockResolver(self._stores)
+
+        def clear_locks(start: bytes, end: bytes) -> None:
+            resolver.resolve(start, end, now)
+
+        finder = ChangeFinder(self._stores, since, now, clear_locks, lambda: None)
+        change = next(finder.find(ranges), None)
+        if change is not None and change.keys is None:
+            raise ClusterError(
+                f"cannot find out whether {'.'.join(self._tables.temporary_name(each))} was "
+                f"written to since it was loaded: {finder.problem or 'a transaction locks it'}"
+            )
+        return change is not None
