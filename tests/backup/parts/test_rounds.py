@@ -22,6 +22,7 @@ from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
 from tests.source.dask.stores import figures
+from tests.support.backup_schedule import chain_shows
 from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import unpack
 
@@ -187,6 +188,21 @@ def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -
     assert in_round.code == 0, in_round.stderr
     alone = bkctl("backup", "--storage", tmp_path / "alone", *common)
     assert figures(in_round.document) == figures(alone.document)
+
+
+def test_selected_tables_are_backed_up_incrementally(tmp_path: Path) -> None:
+    (store,) = unpack("tidb", tmp_path)
+    chain = "--part", "--incremental", "--storage", tmp_path / "chain"
+    # Between these moments, one table is dropped, and another is renamed into the second database.
+    for end_ts in (471323383066525698, 471323395321495554):
+        tables = "--filter", "shop.[hp]*", "--filter", "`Ünï-db`.*"
+        common = "--db", store, *tables, "--end-ts", end_ts, "--json"
+        done = bkctl("backup", *chain, *common, "--name", end_ts)
+        sealed_ = bkctl("seal", end_ts, *chain[2:], "--json")
+        assert (done.code, sealed_.code) == (0, 0), done.stderr + sealed_.stderr
+    assert sealed_.document["base"]
+    assert bkctl("backup", "--storage", tmp_path / "alone", *common).code == 0
+    assert chain_shows(tmp_path / "chain") == chain_shows(tmp_path / "alone")
 
 
 def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
