@@ -35,11 +35,13 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.executor import Executor, Workers
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import Output
 from bkctl.source.model.range_progress import finished_span
+from bkctl.source.scan.chain import PlannedChain
+from bkctl.source.topology.backup_hosts import BackupHosts
 from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
@@ -95,12 +97,13 @@ def export(
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
+    hosts: BackupHosts | None = None,
 ) -> ExportReport:
     """Export tables to files in the directory `destination`, and return a report of the outcome.
 
     `contents` is the source (stores or a backup chain) with its selected tables. The workers of
     `executor` write the files, and are stopped afterwards. `listener` receives progress, and
-    `notify` receives messages for the user.
+    `notify` receives messages for the user. `hosts` read a backup chain instead, if they can.
 
     An incomplete export has no `metadata` file and can be resumed. Raise UsageError if the
     directory is already in use, and StorageError if the storage fails.
@@ -112,7 +115,10 @@ def export(
     supported = [each for each in contents.tables.tables if not each.refusal]
     schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
     with destination.taken(settings, notify, resumes=request.resume):
-        run = _ExportRun(request, contents, destination, listener, is_cancelled)
+        remote = None if hosts is None else _move_to_hosts(request, contents, hosts)
+        if remote is not None:
+            executor.dismiss()
+        run = _ExportRun(request, contents, destination, listener, is_cancelled, remote)
         result, files = run.run_until_types_fit(executor, notify)
         if by_id := [each for each in run.tables.tables if each.fields]:
             database = DatabaseInfo(0, by_id[0].database, {"charset": "utf8mb4"})
@@ -123,6 +129,7 @@ def export(
             _report(request, contents, _counts(run.tables, files)),
             failures=tuple(result.failures),
             is_cancelled=result.cancelled,
+            read_on=None if hosts is None else hosts.take_place(),
         )
         report = replace(report, lost=(*report.lost, *result.lost))
         report = replace(report, notes=(*report.notes, *schemas.notes))
@@ -130,6 +137,17 @@ def export(
         if report.is_whole:
             report = _finish(request, destination, contents, schemas, files, report, started_at)
     return replace(report, seconds=round(time.time() - started_at, 3))
+
+
+def _move_to_hosts(
+    request: ExportRequest, contents: Contents, hosts: BackupHosts
+) -> Workers | None:
+    """Plan the export of a chain for the hosts and return their workers, if they can do it."""
+    assert isinstance(contents.source, PlannedChain)
+    workers = hosts.scanning(contents.source, split_destination(request.to)[0])
+    if workers is not None:
+        contents.source = replace(contents.source, jobs=workers.jobs_in(0))
+    return workers
 
 
 def _with_schema_losses(
@@ -161,9 +179,10 @@ class _ExportRun:
         destination: Destination,
         listener: Listener,
         is_cancelled: Callable[[], bool],
+        hosts: Workers | None,
     ) -> None:
         self._request, self._contents, self._destination = request, contents, destination
-        self._listener, self._is_cancelled = listener, is_cancelled
+        self._listener, self._is_cancelled, self._hosts = listener, is_cancelled, hosts
         self.tables = contents.tables
 
     def run_until_types_fit(
@@ -205,9 +224,12 @@ class _ExportRun:
             for each in contents.tables.tables
         ]
         self.tables = replace(contents.tables, tables=tuple(tables)).with_found(wide)
+        context = RunContext(
+            executor, self._listener, self._is_cancelled, notify, hosts=self._hosts
+        )
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
             self.tables.save(folder / "tables.json")
-            executor.share_file(folder / "tables.json")
+            context.workers.share_file(folder / "tables.json")
 
             def specify(task: BackupTask) -> BackupTask:
                 return _task(task, request, folder / "tables.json", _next_number(files))
@@ -225,7 +247,7 @@ class _ExportRun:
                     finished_span(record, contents.source.scope.has_plain_keys)
                     for record in finished
                 ],
-                RunContext(executor, self._listener, self._is_cancelled, notify),
+                context,
             )
         return result, [*files, *result.files]
 

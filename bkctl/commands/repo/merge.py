@@ -13,12 +13,15 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import CancelledError
 from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -26,6 +29,7 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
     from bkctl.repository.backup_dir.report import Report
+    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.ui.terminal.output import Page
 
 HELP = """\
@@ -38,7 +42,8 @@ chain is already a single full backup, merge does nothing and succeeds.
 Use --resume to continue an interrupted merge. On the same machine, it resumes automatically.
 
 The chain is read in place. With object storage, only the new files are kept in --work-dir, until
-they are uploaded.
+they are uploaded. With --topology on the command line, the hosts of that cluster do the work if
+they can reach the storage.
 
 \b
 Example:
@@ -71,6 +76,7 @@ Resume = Annotated[bool, options.option("--resume", help="Resume an interrupted 
 
 
 def merge(
+    ctx: typer.Context,
     *,
     chain: Chain = None,
     backups: Backups,
@@ -80,6 +86,7 @@ def merge(
     dry_run: options.DryRun = False,
     wait_lock: WaitLock = None,
     files: SstFiles,
+    hosts: TopologyOptions,
     jobs: options.Jobs = None,
     rate_limit: options.RateLimit = None,
     work_dir: options.WorkDir = None,
@@ -93,6 +100,7 @@ def merge(
     """
     from bkctl.maintain.merge.merge import MergeRequest, plan_merge
 
+    forget_stores(ctx)
     cipher = encryption.cipher()
     request = MergeRequest(
         storage=backups.spec(cipher),
@@ -113,7 +121,8 @@ def merge(
         result = plan_merge(request)
         _report_result(request, result, as_json=output.json)
     else:
-        result = _merge(request, progress, jobs, as_json=output.json)
+        cluster = typed_cluster(ctx, hosts, jobs, work_dir)
+        result = _merge(request, cluster, progress, jobs, as_json=output.json)
     code = _exit_code(result)
     if code:
         raise typer.Exit(code)
@@ -121,6 +130,7 @@ def merge(
 
 def _merge(
     request: MergeRequest,
+    cluster: RemoteCluster | None,
     progress: options.ProgressMode,
     asked_jobs: int | None,
     *,
@@ -133,9 +143,13 @@ def _merge(
 
     load_backend(request.storage)
     # Report inside the block, so that a signal after finalizing does not change the outcome.
-    with backup_workers(request.jobs) as executor, stop_on_signal() as stop:
+    with (
+        backup_workers(request.jobs, starts_now=cluster is None) as executor,
+        reading_hosts(cluster, request.storage) as hosts,
+        stop_on_signal() as stop,
+    ):
         listener = with_job_count_notice(make_listener(progress.value), asked_jobs)
-        result = merge_chain(request, listener, stop.is_asked, options.notify, executor)
+        result = merge_chain(request, listener, stop.is_asked, options.notify, executor, hosts)
         _report_result(request, result, as_json=as_json)
     if result.report is not None and result.report.status == "cancelled":
         raise CancelledError(stop.signum)
@@ -187,7 +201,7 @@ def _exit_code(result: MergeResult) -> int:
 
 def _document(result: MergeResult) -> dict[str, object]:
     if result.report is not None:
-        return result.report.to_json_dict()
+        return result.report.to_json_dict() | read_place_fields(result.read_on)
     chain = result.chain
     return {
         "name": result.name,
@@ -220,6 +234,7 @@ def _print(result: MergeResult) -> None:
     page = Page.of_stdout()
     if result.report is not None:
         _print_report(page, result.report)
+        _print_lines(page, list(read_place_lines(result.read_on)))
     else:
         _print_plan(page, result)
 

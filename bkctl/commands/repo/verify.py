@@ -20,13 +20,19 @@ from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
-from bkctl.commands.repo.verify_stores import AGAINST_CLUSTER, ComparedStores, compared_stores
+from bkctl.commands.repo.verify_stores import (
+    AGAINST_CLUSTER,
+    ComparedStores,
+    compared_stores,
+    no_stores,
+)
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
+from bkctl.source.model.read_place import ReadPlace
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -39,7 +45,9 @@ if TYPE_CHECKING:
     from bkctl.maintain.verify.result import Verification
     from bkctl.maintain.verify.subset import Subset
     from bkctl.maintain.verify.verifier import Verifier
+    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.process.events import Listener
+    from bkctl.source.topology.backup_hosts import BackupHosts
     from bkctl.storage.url import StorageSpec
 
     _Compare = Callable[[Verification, StorageSpec], Verification]
@@ -72,6 +80,9 @@ the store with the newest Raft log. With --region-map store, this also applies t
 Keys that no store can provide are an error; --allow-minority also compares Regions that have no
 Raft quorum.
 
+With --topology, the cluster's hosts read the files if they can reach the storage. The backup is
+also compared with the cluster's stores, unless you add --no-against.
+
 --subset 2/7 reads only the second of seven subsets of each backup's files. The subsets are of
 similar size and a file always stays in the same one, so seven runs read everything. --subset 5%
 reads the next 5% each day. Backup metadata, file names and sizes are still checked for all files.
@@ -91,6 +102,7 @@ Example:
   bkctl verify --storage local:///backups --against --topology prod
   bkctl verify --storage local:///backups --log local:///logs
   bkctl verify --storage local:///backups --all --json
+  bkctl verify --storage s3://backups/prod --level rows --topology prod --no-against
   bkctl verify --storage local:///backups --all --subset "$(date +%u)/7"
   bkctl verify 20261123T101500.000Z-full --against /var/lib/tikv --region-map store
 
@@ -104,6 +116,7 @@ _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
     "export --skip-damaged"
 )
+_LOG_IS_LOCAL = "the hosts do not check the files of a log"
 BARE_OPTIONS = {"--against": AGAINST_CLUSTER}
 """The value that each of these options has if it is specified without one."""
 
@@ -147,6 +160,17 @@ AgainstDbs = Annotated[
         ),
     ),
 ]
+NoAgainst = Annotated[
+    bool | None,
+    typer.Option(
+        "--no-against",
+        callback=options.only_if_given,
+        help=(
+            "Compare with no store, so that --topology only names the hosts that read the backup. "
+            "This option is read only from the command line."
+        ),
+    ),
+]
 Pd = Annotated[
     str | None,
     options.option(
@@ -179,6 +203,7 @@ def verify(
     level: LevelOption = Level.SHA256,
     subset: SubsetOption = None,
     against: AgainstDbs = None,
+    no_against: NoAgainst = False,
     hosts: TopologyOptions,
     region_map: RegionMapFrom = None,
     pd: Pd = None,
@@ -200,17 +225,20 @@ def verify(
         raise UsageError("--all cannot be used with backup names; specify one or the other")
     ignored = overridden_options(ctx)
     access, against = with_defaults(access, ignored), None if "against" in ignored else against
-    stores = compared_stores(
-        ctx,
-        against=against,
-        hosts=hosts,
-        access=access,
-        region_map=region_map,
-        pd=pd,
-        tls=tls,
-        gc_safe_point=gc_safe_point,
-        jobs=jobs,
-    )
+    if no_against:
+        stores = no_stores(ctx, hosts, access, jobs)
+    else:
+        stores = compared_stores(
+            ctx,
+            against=against,
+            hosts=hosts,
+            access=access,
+            region_map=region_map,
+            pd=pd,
+            tls=tls,
+            gc_safe_point=gc_safe_point,
+            jobs=jobs,
+        )
     is_against = stores.against is not None
     part = None if subset is None else _subset(subset, level, is_against=is_against)
     cipher = encryption.cipher()
@@ -234,15 +262,12 @@ def verify(
             return verifier.verify_log()
 
     if not has_backups:
-        run.add(verify_log())
+        place = None if stores.remote is None else ReadPlace(reason=_LOG_IS_LOCAL)
+        run.add(structs.replace(verify_log(), read_on=place))
     else:
         spec, log_spec = backups.spec(cipher), log_backup.spec() if has_log else None
-        with (
-            open_verifier(spec) as verifier,
-            stores.reached(
-                spec if log_spec is None or spec.scheme != "local" else log_spec
-            ) as reached,
-        ):
+        with open_verifier(spec) as verifier, stores.reached(spec, log_spec) as (reached, readers):
+            verifier.workers.hosts = readers
             chosen = _chosen(verifier, names, backups.store_id, every=every)
             logs = sorted(verifier.nested_logs().intersection(chosen))
             others = [each for each in chosen if each not in logs]
@@ -254,7 +279,8 @@ def verify(
             run.verify_backups(verifier, spec, logs, None, compare, is_alone=len(chosen) == 1)
             if log_spec is not None:
                 found = verify_log()
-                run.add(found if compare is None else compare(found, log_spec))
+                found = found if compare is None else compare(found, log_spec)
+                run.add(_with_place(found, readers))
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
 
 
@@ -305,7 +331,8 @@ class _Run:
                 if is_alone:
                     raise
                 found = failed_verification(name, self._level, e)
-            self.add(self._with_tables(self._with_rows(found, spec), spec))
+            found = self._with_tables(self._with_rows(found, spec, verifier.workers), spec)
+            self.add(_with_place(found, verifier.workers.hosts))
 
     def comparer(
         self,
@@ -353,13 +380,15 @@ class _Run:
 
         return with_job_count_notice(make_listener(self._progress.value), self._jobs)
 
-    def _with_rows(self, found: Verification, spec: StorageSpec) -> Verification:
+    def _with_rows(
+        self, found: Verification, spec: StorageSpec, workers: VerifyWorkers
+    ) -> Verification:
         if self._level is not Level.ROWS or found.log_range is not None:
             return found
         from bkctl.commands.repo.verify_rows import with_row_check
 
-        started, jobs = time.monotonic(), bounded_jobs(self._jobs)
-        found = with_row_check(found, spec, self._cipher, self._listener(), jobs, self._work_dir)
+        started = time.monotonic()
+        found = with_row_check(found, spec, self._cipher, self._listener(), workers, self._work_dir)
         seconds = round(found.seconds + time.monotonic() - started, 3)
         return structs.replace(found, level=Level.ROWS, seconds=seconds)
 
@@ -372,6 +401,15 @@ class _Run:
         tables = tables_by_key()
         names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}
         return structs.replace(found, damaged_tables=tuple(sorted(names)))
+
+
+def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:
+    """Add where the files were read, if there are hosts that could have read them."""
+    if hosts is None:
+        return found
+    if found.log_range is not None and found.checked_bytes:
+        hosts.note_local_work(_LOG_IS_LOCAL)
+    return structs.replace(found, read_on=hosts.take_place())
 
 
 def _chosen(

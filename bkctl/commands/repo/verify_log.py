@@ -15,8 +15,8 @@ from bkctl.maintain.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:
     from bkctl.maintain.compare.comparison_plan import Against
-    from bkctl.maintain.verify.local_workers import LocalWorkers
     from bkctl.maintain.verify.result import Verification
+    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.storage.url import StorageSpec
 
@@ -31,7 +31,7 @@ def spec_within(repository: StorageSpec, name: str) -> StorageSpec:
 def with_comparisons(
     found: Verification,
     request: LogRequest,
-    workers: LocalWorkers,
+    workers: VerifyWorkers,
     names: Sequence[str] | None,
     against: Against | None,
     replicas: ReplicaCheck | None,

@@ -12,11 +12,13 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
+from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.url import open_storage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.maintain.verify.result import Verification
+    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
 
@@ -26,16 +28,20 @@ def with_row_check(
     spec: StorageSpec,
     cipher: Cipher | None,
     listener: Listener,
-    jobs: int,
+    workers: VerifyWorkers,
     work_dir: Path | None,
 ) -> Verification:
     """Check the rows of a verified backup's chain, unless its files are corrupt or unread."""
     if found.damages or found.errors:
         return found
+    # With hosts, local workers are not started in advance.
+    local = backup_workers(workers.jobs, starts_now=workers.hosts is None)
     try:
-        with open_storage(spec) as storage, backup_workers(jobs) as executor:
+        with open_storage(spec) as storage, local as executor:
             reader = open_chain(storage, found.name, cipher=cipher)
-            context = RunContext(executor, listener, lambda: False)
+            hosts = workers.hosts_reaching((spec, chain_samples(reader.chain.backups)))
+            context = RunContext(executor, listener, lambda: False, hosts=hosts)
+            jobs = context.workers.jobs_in(0)
             report = check_chain(spec, reader, context, jobs, work_dir)
     except (CorruptionError, StorageError, UsageError) as e:
         return replace(found, errors=(f"cannot check the rows: {e}",))

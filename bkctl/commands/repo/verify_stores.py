@@ -1,4 +1,4 @@
-"""Turn the options of `bkctl verify --against` into the stores to compare backups with."""
+"""Turn the options of `bkctl verify` into the stores to compare with, and the hosts to work on."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from bkctl.commands.options.region_map import region_map_loader
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.runtime.backup_hosts import backup_hosts, forget_stores, typed_cluster
 from bkctl.errors import UsageError
+from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:
     from bkctl import security
     from bkctl.maintain.compare.comparison_plan import Against
     from bkctl.source.model.request import RegionMapLoader
+    from bkctl.source.topology.backup_hosts import BackupHosts
     from bkctl.source.topology.executor import RemoteCluster
     from bkctl.storage.url import StorageSpec
     from bkctl.store.open_store import SourceOptions
@@ -35,16 +38,33 @@ class ComparedStores(Struct, frozen=True):
     against: Against | None
     remote: RemoteCluster | None
     region_map: str
+    priority: Priority = Priority.AUTO
 
     @contextlib.contextmanager
-    def reached(self, spec: StorageSpec) -> Iterator[Against | None]:
-        """Yield the stores, with workers on their hosts that can read the repository `spec`."""
-        with contextlib.ExitStack() as stack:
-            against = self.against
-            if self.remote is not None:
-                executor = stack.enter_context(remote_workers(self.remote, spec))
-                against = against and structs.replace(against, remote=executor)
-            yield against
+    def reached(
+        self, spec: StorageSpec, log: StorageSpec | None
+    ) -> Iterator[tuple[Against | None, BackupHosts | None]]:
+        """Yield the stores and the cluster's hosts, which can read the repository and the log."""
+        remote, against = self.remote, self.against
+        if remote is None:
+            yield against, None
+            return
+        with (
+            remote_workers(remote, spec, other_storage=log) as executor,
+            backup_hosts(executor, remote, self.priority, warns=against is None) as hosts,
+        ):
+            yield against and structs.replace(against, remote=executor), hosts
+
+
+def no_stores(
+    ctx: typer.Context, hosts: TopologyOptions, access: SourceAccess, jobs: int | None
+) -> ComparedStores:
+    """Return no stores for --no-against, and the hosts if --topology is on the command line."""
+    if ctx.params.get("against") and not value_origin(ctx, "against"):
+        raise UsageError("--against and --no-against cannot be used together; remove one of them")
+    forget_stores(ctx)
+    remote = typed_cluster(ctx, hosts, jobs, access.work_dir)
+    return ComparedStores(None, remote, "", access.priority)
 
 
 def compared_stores(
@@ -69,7 +89,7 @@ def compared_stores(
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     stores = _against(openings, region_map, load, access.allow_minority, safe_point)
-    return ComparedStores(stores, remote, region_map or "")
+    return ComparedStores(stores, remote, region_map or "", access.priority)
 
 
 def _remote_cluster(

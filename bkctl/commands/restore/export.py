@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
     notify,
+    required,
 )
 from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
@@ -23,6 +24,7 @@ from bkctl.commands.restore.export_sources import (
     stores_to_read,
     with_running_cluster,
 )
+from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.errors import (
@@ -37,7 +39,9 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.topology.backup_hosts import BackupHosts
     from bkctl.source.topology.executor import RemoteCluster
+    from bkctl.storage.url import StorageSpec
 
 HELP = """\
 No running cluster is needed. The source is either a backup chain (NAME, latest by default, or --at
@@ -45,6 +49,9 @@ TS for the newest backup that ends at or before TS) or the stores of a TiKV clus
 offline one. Files are named as in Dumpling, and include the CREATE DATABASE and CREATE TABLE
 statements. A CSV or SQL export includes load.sh, which loads it into TiDB, MySQL or MariaDB, and
 lightning.toml for TiDB Lightning. Generated columns are omitted from the rows.
+
+With both --storage and --topology on the command line, the cluster's hosts read the backup and
+write the files, if they can reach the storage. TiKV need not be running there.
 
 With --log, a br log backup is applied to the backup chain, up to exactly --at TS or by default to
 the log's checkpoint (docs/point-in-time.md).
@@ -83,17 +90,21 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
 
     is_from_stores = reads_stores(ctx)
     check_source_options(ctx, is_from_stores=is_from_stores)
-    remote = None
+    remote = readers = None
     if is_from_stores:
         options, remote = _with_remote_stores(with_defaults(options, overridden_options(ctx)))
-    elif value_origin(ctx, "pd"):  # A configured cluster may be the one that was lost.
-        options = replace(options, pd=None)
+    else:
+        forget_stores(ctx)
+        readers = typed_cluster(ctx, options.hosts, options.jobs, options.access.work_dir)
+        if value_origin(ctx, "pd"):  # A configured cluster may be the one that was lost.
+            options = replace(options, pd=None)
     folder, name = split_destination(request.to)
     load_backend(folder)
     with (
         export_workers(request.jobs)
         if remote is None
         else remote_workers(remote, folder, ["pyarrow"]) as executor,
+        _reading_hosts(options, readers, folder) as hosts,
         stop_on_signal() as stop,
         open_storage(folder) as storage,
     ):
@@ -107,7 +118,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             if is_from_stores
             else _open_chain(options, request, destination, stop)
         ) as contents:
-            report = _write(options, request, contents, destination, executor, stop)
+            report = _write(options, request, contents, destination, executor, hosts, stop)
     print_report(report, as_json=options.output.json)
     if report.is_cancelled:
         raise CancelledError(
@@ -136,6 +147,18 @@ def _with_remote_stores(options: ExportOptions) -> tuple[ExportOptions, RemoteCl
         return options, None
     pd, tls = pd_of_topology(remote, options.pd, options.tls)
     return replace(options, pd=pd, tls=tls), remote
+
+
+def _reading_hosts(
+    options: ExportOptions, cluster: RemoteCluster | None, folder: StorageSpec
+) -> contextlib.AbstractContextManager[BackupHosts | None]:
+    """Return the hosts that may export a backup to `folder`, or None if there is no such work."""
+    from bkctl.storage.url import parse_storage
+
+    if cluster is None or options.dry_run:
+        return contextlib.nullcontext()
+    source = parse_storage(required("--storage", options.backups.storage))
+    return reading_hosts(cluster, source, folder, ["pyarrow"], options.access.priority)
 
 
 def _open_stores(
@@ -183,6 +206,7 @@ def _write(
     contents: Contents,
     destination: Destination,
     executor: Executor,
+    hosts: BackupHosts | None,
     stop: Stop,
 ) -> ExportReport:
     """Write the rows of `contents`, or only plan that with --dry-run, and return the report."""
@@ -197,7 +221,9 @@ def _write(
         return plan_export(request, contents)
     progress = make_listener(options.progress.value, may_retry=True)
     listener = with_job_count_notice(progress, options.jobs)
-    report = export_rows(request, contents, destination, executor, listener, stop.is_asked, notify)
+    report = export_rows(
+        request, contents, destination, executor, listener, stop.is_asked, notify, hosts
+    )
     failed = (each.backup_range for each in report.failures)
     listener.gave_up([(each.raw_start_key, each.raw_end_key) for each in failed])
     return report

@@ -256,18 +256,20 @@ class ExportOptions(OptionGroup, frozen=True):
 def reads_stores(ctx: typer.Context) -> bool:
     """Return True to export from TiKV stores (--db or --topology), or False for a backup.
 
-    If both are set, the option on the command line overrides the configured one.
+    If both are set, the option on the command line overrides the configured one. If
+    --topology and --storage are both on the command line, the cluster's hosts read the backup.
     """
     store_options = [name for name in ("db", "topology") if ctx.params.get(name)]
     if not store_options or ctx.params.get("storage") is None:
         return bool(store_options)
     typed = [name for name in store_options if not value_origin(ctx, name)]
-    if typed and not value_origin(ctx, "storage"):
+    if value_origin(ctx, "storage"):
+        return bool(typed)
+    if "db" in typed:
         raise UsageError(
-            f"--{typed[0]} and --storage cannot be used together; export from either stores or "
-            "a backup"
+            "--db and --storage cannot be used together; export from either stores or a backup"
         )
-    return bool(typed)
+    return False
 
 
 def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:

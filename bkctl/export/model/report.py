@@ -7,6 +7,7 @@ from msgspec import Struct, field
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.model.read_place import ReadPlace
 
 
 class TableCounts(Struct, frozen=True):
@@ -43,6 +44,7 @@ class ExportReport(Struct, frozen=True):
     - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
     - `left_out`: the tables that bkctl cannot export. They do not make the export incomplete.
     - `lost`, `uncertain`: the damaged key ranges, whose rows `known_tables` finds.
+    - `read_on`: where the backups were read, if hosts were available for that.
     """
 
     to: str
@@ -61,6 +63,7 @@ class ExportReport(Struct, frozen=True):
     lost: tuple[UncoveredKeys, ...] = ()
     uncertain: tuple[UncoveredKeys, ...] = ()
     known_tables: TablesByKey = field(default_factory=lambda: TablesByKey({}))
+    read_on: ReadPlace | None = None
 
     @property
     def is_whole(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 import numpy as np
 
@@ -268,7 +269,7 @@ class RowFiles:
             ending += ENDINGS[task.file_compression]
         self._name = file_name(table.database, table.name, self._number, self._count, ending)
         self._count += 1
-        output = OutputFile(task.staging / self._name, self._saver.grown, task.staging_cipher)
+        output = self._stage(self._name)
         columns = data_columns(table.model)
         if task.file_format == "parquet":
             compression, size = task.file_compression, task.file_size
@@ -290,9 +291,16 @@ class RowFiles:
 
     def _save_damaged(self) -> None:
         name = f"{DAMAGED}.{self._number:09}.txt"
-        output = OutputFile(self._task.staging / name, self._saver.grown, self._task.staging_cipher)
-        listed = _List(output, self._damaged)
+        listed = _List(self._stage(name), self._damaged)
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
+
+    def _stage(self, name: str) -> OutputFile:
+        """Create the local file that will be saved as `name`."""
+        task = self._task
+        if task.writer:
+            # A lost host may have left this file unfinished in a shared staging directory.
+            name = uuid4().hex
+        return OutputFile(task.staging / name, self._saver.grown, task.staging_cipher)
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
         """Queue a complete export file to be closed and saved to the destination in the background.

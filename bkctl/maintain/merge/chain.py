@@ -36,6 +36,7 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
+from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -60,6 +61,7 @@ class MergeChain(Struct, frozen=True):
     - `lineages`: what the newest backup recorded about the state of each store that it read.
     - `stopped`: the newest backup has the last writes of stopped stores.
     - `excluded`: the keys that the newest backup's `--filter` did not select.
+    - `samples`: the objects that show whether another host can read the chain.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -78,6 +80,7 @@ class MergeChain(Struct, frozen=True):
     lineages: tuple[StoreLineage, ...] = ()
     stopped: bool = False
     excluded: KeySet = NO_KEYS
+    samples: tuple[str, ...] = ()
 
     @property
     def is_raw(self) -> bool:
@@ -172,6 +175,7 @@ def read_chain(
         loaded.links[-1].lineages,
         (newest := loaded.backups[-1].report) is not None and newest.stopped,
         coverage.excluded,
+        tuple(chain_samples(loaded.backups)),
     )
 
 

@@ -57,6 +57,8 @@ from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.source.model.read_place import ReadPlace
+    from bkctl.source.topology.backup_hosts import BackupHosts
 
 _FOLDER = "bkctl-merge-"
 
@@ -96,12 +98,13 @@ class MergeResult(Struct, frozen=True):
     """The outcome of merging a backup chain into the full backup `name`.
 
     `report` is None if nothing was merged: in a dry run, for a chain of one backup, or if the
-    metadata is corrupt.
+    metadata is corrupt. `read_on` says where the chain was read, if hosts were available for that.
     """
 
     chain: MergeChain
     name: str
     report: Report | None
+    read_on: ReadPlace | None = None
 
 
 def plan_merge(request: MergeRequest) -> MergeResult:
@@ -121,8 +124,9 @@ def merge(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
     executor: Executor | None = None,
+    hosts: BackupHosts | None = None,
 ) -> MergeResult:
-    """Merge a backup chain into one full backup, using the worker processes of `executor`.
+    """Merge a backup chain into one full backup, on `hosts` if they can, or else on `executor`.
 
     The new backup is finalized only if every key range succeeds. A corrupt file fails the ranges
     that need it, and the result's report lists them. A chain with only one backup, or
@@ -134,7 +138,7 @@ def merge(
     """
     if executor is None:
         with backup_workers(request.jobs) as own:
-            return merge(request, listener, is_cancelled, notify, own)
+            return merge(request, listener, is_cancelled, notify, own, hosts)
     started_at, pace_notes = time.time(), PaceNotes()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.work_dir)
@@ -161,7 +165,9 @@ def merge(
             rate_limit=request.rate_limit,
             by_table=chain.has_schemas,
         )
-        context = RunContext(executor, Listeners(listener, pace_notes), is_cancelled, notify)
+        remote = None if hosts is None else hosts.reaching((request.storage, chain.samples))
+        listeners = Listeners(listener, pace_notes)
+        context = RunContext(executor, listeners, is_cancelled, notify, hosts=remote)
         result = _run(request, chain, output, finished, context)
         report = _report(request, name, chain, result, finished, started_at)
         report = structs.replace(report, pace=pace_notes.pace)
@@ -180,7 +186,7 @@ def merge(
                 remove_checkpoints(storage, name)
         else:
             backup_dir.write_report(report)
-        return MergeResult(chain, name, report)
+        return MergeResult(chain, name, report, None if hosts is None else hosts.take_place())
 
 
 def _chain(request: MergeRequest, storage: Storage) -> MergeChain:

@@ -38,13 +38,14 @@ from bkctl.maintain.compare.replay_range import ReplaySpec
 from bkctl.maintain.compare.replay_report import LogComparison
 from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
 from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
-from bkctl.maintain.verify.local_workers import LocalWorkers
 from bkctl.maintain.verify.messages import JobResult, ReplayJob
 from bkctl.maintain.verify.remote import RemoteComparisons
 from bkctl.maintain.verify.result import Verification
+from bkctl.maintain.verify.workers import VerifyWorkers
 from bkctl.process.events import Listener
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.log.backup import open_log
@@ -58,11 +59,14 @@ from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.plan.recovery_point import last_active_ts
 from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
 from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.source.dispatch.executor import Workers
 
 
 class LogRequest(Struct, frozen=True):
@@ -91,7 +95,7 @@ class LogComparer:
     A comparison that cannot be made, for lack of backups or keys, adds a notice.
     """
 
-    def __init__(self, request: LogRequest, workers: LocalWorkers, found: Verification) -> None:
+    def __init__(self, request: LogRequest, workers: VerifyWorkers, found: Verification) -> None:
         self._request, self._workers, self.found = request, workers, found
         self._is_known_damaged, self._salvage = bool(found.damages), LogSalvage()
         with contextlib.ExitStack() as stack:
@@ -170,11 +174,21 @@ class LogComparer:
                 forgets=end_ts < later.end_ts,
             )
             spec = self._spec(replayed, later.backups)
-            pieces = split_keys(keys, later.files, self._workers.jobs)
+            hosts = self._hosts_reaching(replayed.base, later)
+            count = self._workers.jobs if hosts is None else hosts.jobs_in(0)
+            pieces = split_keys(keys, later.files, count)
             jobs = [self._job(n, spec, each, keys, certainty) for n, each in enumerate(pieces)]
-            results = self._workers.run(jobs, later.newest[1], self._request.listener())
+            listener = self._request.listener()
+            results = self._workers.run(jobs, later.newest[1], listener, hosts=hosts)
             judge.note_omitted(expected | (ALL_KEYS - coverage.complete_keys))
             self.found = self._with_results(replayed, backup.name, judge, results, counts)
+
+    def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
+        backups = chain_samples(backup for each in readers for backup in each.chain.backups)
+        request = self._request
+        return self._workers.hosts_reaching(
+            (request.repository, backups), (request.log, [META_NAME])
+        )
 
     def _with_open_stores(
         self, against: Against, base: str | None, meta: BackupMeta, source: StoreSource
@@ -237,6 +251,8 @@ class LogComparer:
                 by_store = sorted(jobs, key=lambda job: indexes[job.number])
                 results += self._workers.run(by_store, meta, listener, reads)
             else:
+                # The hosts that pass this check open a directory themselves, without the relay.
+                self._hosts_reaching(replayed.base)
                 hosts = RemoteComparisons(against.remote, stores.sources, indexes)
                 results += VerifyRun(hosts, jobs, False, listener, reads).run()
             judge.note_omitted(keys)

@@ -1,4 +1,4 @@
-"""Compare a backup with stores on other hosts, by running each comparison where its store is."""
+"""Send verification jobs to other hosts: a comparison to that of its store, the others to any."""
 
 from __future__ import annotations
 
@@ -7,31 +7,41 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from bkctl.cluster.open_store import OpenStore
-from bkctl.maintain.verify.messages import StoreReadJob
+from bkctl.maintain.verify.messages import VerifyJob
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.pool import PoolEvent
-from bkctl.source.dispatch.executor import Executor, StoreJob
+from bkctl.source.dispatch.executor import StoreJob, Workers
 
 
-class RemoteComparisons:
+class HostJobs:
+    """A replacement for the local worker pool, for `count` jobs that read no store."""
+
+    def __init__(self, workers: Workers, count: int) -> None:
+        self._workers, self.size = workers, workers.staff(count)
+
+    @property
+    def busy(self) -> bool:
+        return self._workers.busy
+
+    def submit(self, job: VerifyJob) -> None:
+        self._workers.submit(StoreJob(0, "", run_verify_job, job))
+
+    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
+        return [replace(event, job=event.job.job) for event in self._workers.wait(timeout)]
+
+
+class RemoteComparisons(HostJobs):
     """A replacement for the local worker pool that sends comparison jobs to the stores' hosts.
 
     `store_indexes` has the index in `sources` of the store that each job reads, by job number.
     """
 
     def __init__(
-        self, executor: Executor, sources: Sequence[OpenStore], store_indexes: Sequence[int]
+        self, workers: Workers, sources: Sequence[OpenStore], store_indexes: Sequence[int]
     ) -> None:
-        self._executor, self._sources, self._store_indexes = executor, sources, store_indexes
-        self.size = executor.staff(len(store_indexes))
+        super().__init__(workers, len(store_indexes))
+        self._sources, self._store_indexes = sources, store_indexes
 
-    @property
-    def busy(self) -> bool:
-        return self._executor.busy
-
-    def submit(self, job: StoreReadJob) -> None:
+    def submit(self, job: VerifyJob) -> None:
         index = self._store_indexes[job.number]
-        self._executor.submit(StoreJob(index, self._sources[index].place, run_verify_job, job))
-
-    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        return [replace(event, job=event.job.job) for event in self._executor.wait(timeout)]
+        self._workers.submit(StoreJob(index, self._sources[index].place, run_verify_job, job))

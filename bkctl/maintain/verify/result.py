@@ -12,6 +12,7 @@ from bkctl.maintain.compare.replay_report import LogComparison
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.source.model.read_place import ReadPlace
 from bkctl.source.model.replica_check import ReplicaCheck
 
 
@@ -43,6 +44,7 @@ class Verification(Struct, frozen=True):
     - `replicas`: the comparison of the stores with one another, if there are several.
     - `log_comparisons`: the comparisons of a log with later backups or with stores.
     - `log_range`: the times that a br log backup covers.
+    - `read_on`: where the files were read, if hosts were available for that.
     """
 
     name: str
@@ -65,6 +67,7 @@ class Verification(Struct, frozen=True):
     rows: RowReport | None = None
     replicas: ReplicaCheck | None = None
     log_comparisons: tuple[LogComparison, ...] = ()
+    read_on: ReadPlace | None = None
 
     @property
     def status(self) -> str:

@@ -21,9 +21,9 @@ from bkctl.maintain.compare.comparison_plan import (
 )
 from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
 from bkctl.maintain.verify.dispatcher import StoreReads, VerifyRun
-from bkctl.maintain.verify.local_workers import LocalWorkers, has_plain_keys_in
 from bkctl.maintain.verify.messages import CompareJob, JobResult
 from bkctl.maintain.verify.remote import RemoteComparisons
+from bkctl.maintain.verify.workers import VerifyWorkers, has_plain_keys_in
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
@@ -34,6 +34,7 @@ from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.assigned_plan import describe_repairs
 from bkctl.source.replicas.compare import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.source.topology.backup_hosts import chain_samples, sample_objects
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class StoreComparison:
     def __init__(
         self,
         spec: StorageSpec,
-        workers: LocalWorkers,
+        workers: VerifyWorkers,
         against: Against,
         listener: Listener,
         cipher: Cipher | None,
@@ -77,6 +78,13 @@ class StoreComparison:
         `why_alone` says why an incremental backup has none. Errors from opening a store propagate.
         """
         against, workers = self._against, self._workers
+
+        if against.remote is not None:
+            # The hosts that pass this check open a directory themselves, without the relay.
+            names = sample_objects(backup_dir, meta.files)
+            workers.hosts_reaching(
+                (self._spec, [*names, *chain_samples(chain.backups if chain else ())])
+            )
 
         def compare(source: StoreSource) -> list[JobResult]:
             assignment, stores = check_stores(source, meta), source.stores

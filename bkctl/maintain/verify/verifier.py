@@ -22,11 +22,11 @@ from bkctl.maintain.compare.comparison_plan import (
 )
 from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.local_workers import LocalWorkers
 from bkctl.maintain.verify.messages import CheckJob, JobResult
 from bkctl.maintain.verify.result import PartRead, Verification
 from bkctl.maintain.verify.store_comparison import StoreComparison
 from bkctl.maintain.verify.subset import Subset
+from bkctl.maintain.verify.workers import VerifyWorkers
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
@@ -47,6 +47,7 @@ from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.log.backup import find_log
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.source.topology.backup_hosts import sample_objects
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class Verifier:
         self._spec = storage
         self._level = level
         self._storage = open_storage(storage)
-        self.workers = LocalWorkers(jobs)
+        self.workers = VerifyWorkers(jobs)
 
     def __enter__(self) -> Self:
         return self
@@ -187,7 +188,9 @@ class Verifier:
             jobs = self._check_jobs(name, meta)
             if self._subset is not None:
                 part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
-            results += self.workers.run(jobs, meta, listener)
+            samples = self._spec, sample_objects(backup_dir, meta.files)
+            hosts = self.workers.hosts_reaching(samples) if jobs else None
+            results += self.workers.run(jobs, meta, listener, hosts=hosts)
             if against is not None:
                 compared = StoreComparison(
                     self._spec, self.workers, against, listener, self._cipher, self._notify

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, WorkerDiedError
+from bkctl.errors import BkctlError, UsageError, WorkerDiedError
 from bkctl.process import heartbeat
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.threads import Threads
@@ -87,7 +87,13 @@ class HostPool:
         self._host_names = [a.store.host or a.host for a in self._agents for _ in range(a.slots)]
 
     def _start(self, store: ClusterStore, worker: DaskWorker, work_dir: Path | None) -> None:
-        about = self._scheduler.ask_about(worker)
+        try:
+            about = self._scheduler.ask_about(worker)
+        except UsageError:
+            raise
+        except BkctlError:
+            self._warn(f"{store.label}: its host does not answer; continuing without this host")
+            return
         agent = RemoteAgent(self._scheduler, worker, about, store, lambda: False)
         self._agents.append(agent)
         try:

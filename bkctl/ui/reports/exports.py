@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from bkctl.codec.tso import format_ts
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.ui.reports.lost_rows import damage_lines, range_documents
+from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.redaction import MARK
 
@@ -55,6 +56,7 @@ def export_document(report: ExportReport) -> dict[str, object]:
         "errors": [
             {"kind": failure.kind, "message": failure.message} for failure in report.failures
         ],
+        **read_place_fields(report.read_on),
         "seconds": report.seconds,
     }
 
@@ -105,6 +107,8 @@ def print_export(page: Page, report: ExportReport) -> None:
     if len(report.damaged) > _MAX_SHOWN:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
     for line in damage_lines(report.lost, report.uncertain, report.known_tables):
+        page.line(line)
+    for line in read_place_lines(report.read_on):
         page.line(line)
     as_of = f"as of {format_ts(report.end_ts)}" if report.end_ts else "as of the backup"
     if report.is_planned:

@@ -12,6 +12,7 @@ from bkctl.ui.reports.log_comparisons import (
     comparison_lines,
 )
 from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documents, row_lines
+from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_finding_counts
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
@@ -36,7 +37,8 @@ def verification_document(found: Verification) -> dict[str, object]:
         "row_check": found.rows and row_check_document(found.rows),
         "replicas": found.replicas and replicas_document(found.replicas),
     }
-    return found.to_json_dict() | {name: each for name, each in ranges.items() if each}
+    document = found.to_json_dict() | read_place_fields(found.read_on)
+    return document | {name: each for name, each in ranges.items() if each}
 
 
 def failures(found: Verification) -> Iterator[Failure]:
@@ -69,6 +71,8 @@ def finding_counts(found: Verification) -> Iterator[tuple[str, int]]:
 def print_verification(page: Page, found: Verification) -> None:
     """Print the verdict of a verification, and then each kind of finding."""
     _print_verdict(page, found)
+    for line in read_place_lines(found.read_on):
+        page.line(f"  {line}")
     _print_damage(page, found)
     _print_remarks(page, found)
     _print_differences(page, found)
