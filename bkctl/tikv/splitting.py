@@ -28,7 +28,7 @@ def split_and_scatter(
     """
     if not keys:
         return
-    step = -(-len(keys) // (_SCATTERED_PER_STORE * max(1, len(stores.pd.stores()))))
+    step = keys_per_scattered_region(len(keys), len(stores.pd.stores()))
     _scatter_regions(stores, split_regions(stores, keys[::step]), warn)
     # An upload to a replica that has moved would be wasted.
     stores.forget_regions()
@@ -37,6 +37,11 @@ def split_and_scatter(
             rest = (keys[first + 1 : first + step] for first in range(0, len(keys), step))
             for _ in threads.map(partial(split_regions, stores), rest):
                 pass
+
+
+def keys_per_scattered_region(keys: int, stores: int) -> int:
+    """Return how many of the split keys fall into each Region that is scattered."""
+    return -(-keys // (_SCATTERED_PER_STORE * max(1, stores)))
 
 
 def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:

@@ -20,7 +20,6 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -36,7 +35,6 @@ from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
 )
-from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import (
     RootBackupDir,
     backup_folders,
@@ -46,10 +44,10 @@ from bkctl.repository.catalog.listing import (
 )
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_backup, load_chain
 from bkctl.repository.read.backup_reader import (
-    BackupSnapshot,
-    RawSnapshot,
+    Encoding,
     Versions,
     batches_of_chain,
+    open_versions,
     pairs_of_chain,
     version_in_chain,
     versions_of_chain,
@@ -120,7 +118,12 @@ class ChainReader:
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
         """Changes if any backup of the chain is replaced by another one of the same name."""
-        self._contents = [self._open_versions(layer) for layer in layers]
+        self._contents = [
+            open_versions(
+                each.backup_dir, each.meta.files, Encoding.of(each.meta, self.end_ts), cipher
+            )
+            for each in layers
+        ]
 
     def with_chain(self, chain: RepairedChain) -> ChainReader:
         """Return a reader of the same backups that reads the repaired `chain` instead.
@@ -157,22 +160,6 @@ class ChainReader:
     def files(self) -> Iterator[BackupFile]:
         """The files of all backups of the chain."""
         return (file for layer in self._layers for file in layer.meta.files)
-
-    def _open_versions(self, layer: LoadedBackup) -> Versions:
-        meta, where = layer.meta, layer.backup_dir.where
-        files = [
-            each if each.cf else replace(each, cf=file_column_family(each)) for each in meta.files
-        ]
-        if not meta.is_raw_kv:
-            return BackupSnapshot(layer.backup_dir, files, self.cipher)
-        if len(families := {each.cf for each in files}) > 1:
-            cf_names = ", ".join(sorted(families))
-            raise UsageError(
-                f"{where} cannot be read: it has RawKV data of several column families "
-                f"({cf_names}); restore it with br"
-            )
-        version, end_ts = meta.api_version, self.end_ts
-        return RawSnapshot(layer.backup_dir, files, self.cipher, version, end_ts)
 
     def get(self, raw_key: bytes) -> Answer:
         """Return the value or status that one raw user key has at the end of the backup chain.

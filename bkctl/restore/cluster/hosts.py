@@ -73,11 +73,16 @@ class HostWork:
         """
         pool, storage, left = self._pool, self._request.what.storage, iter(jobs)
         target = self.target
+        addresses = {store.id: store.address for store in self._stores.pd.stores()}
         try:
             while True:
                 while pool.has_room and (job := next(left, None)) is not None:
                     own = HostJob(storage, target, work, job[1])
-                    pool.submit(StoreJob(0, "", run_host_job, own), self._stores_of(job[0]))
+                    peers = self._stores.region_of(job[0]).peers
+                    near = [
+                        addresses[each.store_id] for each in peers if each.store_id in addresses
+                    ]
+                    pool.submit(StoreJob(0, "", run_host_job, own), near)
                 if not pool.busy:
                     return
                 for event in pool.wait():
@@ -93,10 +98,6 @@ class HostWork:
         if isinstance(event.event, Refused):
             raise event.event.as_error(f"host {self._pool.host_of(event.worker)}: ")
         return event.event
-
-    def _stores_of(self, key: bytes) -> list[str]:
-        peers = self._stores.region_of(key).peers
-        return [self._stores.store(peer.store_id).address for peer in peers]
 
 
 def choose_route(

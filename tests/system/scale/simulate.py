@@ -22,8 +22,10 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
+from operator import xor
 from pathlib import Path
 
 import pytest
@@ -53,6 +55,9 @@ from bkctl.source.model.scope import Scope
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 
+LISTING = "files.txt"
+"""Names the files of the last backup that was described, next to its repository."""
+FILE_SIZE = 30_000_000
 _ROWS = 40_000
 _TABLE_REGIONS = 1000
 _SIGN_BIT = 1 << 63
@@ -154,7 +159,7 @@ def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
             total_kvs=700_000,
             total_bytes=70_000_000,
             cf="write",
-            size=30_000_000,
+            size=FILE_SIZE,
         )
         for r in plan.ranges
         for start in [r.raw_start_key]
@@ -170,6 +175,10 @@ def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
         cluster_id=1,
         ranges=RangeCounts(len(files), len(files), 0, len(plan.skipped)),
         files=len(files),
+        total_kvs=sum(file.total_kvs for file in files),
+        total_bytes=sum(file.total_bytes for file in files),
+        crc64xor=reduce(xor, (file.crc64xor for file in files), 0),
+        size=FILE_SIZE * len(files),
         skipped=plan.skipped,
         covered=cover.covered,
         uncovered=cover.uncovered,
@@ -183,6 +192,7 @@ def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
     report = replace(report, backupmeta_sha256=hashlib.sha256(data).digest())
     (folder / META_NAME).write_bytes(data)
     (folder / REPORT_NAME).write_bytes(report.to_json())
+    (repository.parent / LISTING).write_text("".join(f"{name}/{each.name}\n" for each in files))
     sizes = [(folder / each).stat().st_size for each in (META_NAME, REPORT_NAME)]
     print(len(files), len(cover.uncovered), *sizes)
 

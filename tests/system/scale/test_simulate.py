@@ -7,7 +7,7 @@ from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.system.scale import simulate
+from tests.system.scale import restore, simulate
 
 
 def test_a_simulated_region_map_is_complete_and_its_leaders_are_balanced(tmp_path: Path) -> None:
@@ -41,3 +41,14 @@ def test_messages_are_counted_both_ways(tmp_path: Path) -> None:
     assert wire.received > 40
     assert wire.sent_bytes > 0
     assert wire.received_bytes > 0
+
+
+def test_a_restore_runs_its_jobs_on_all_hosts_and_next_to_their_replicas(tmp_path: Path) -> None:
+    path, repository = tmp_path / "map.json", tmp_path / "repository"
+    simulate.write_map(path, 1500, 10)
+    simulate.describe_backup(path, 0, repository)
+    found = restore.run(repository, 10, 1500)
+    assert found.loaded == found.dask.jobs.total() == 1500
+    assert found.scattered <= 640
+    assert found.dask.near > 0.95 * 1500
+    assert min(found.dask.jobs[store] for store in range(1, 11)) > 100

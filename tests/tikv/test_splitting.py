@@ -1,0 +1,26 @@
+"""Tests that Regions are split at all keys, and spread with few moves."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from bkctl.tikv import splitting
+from bkctl.tikv.pd import PdClient
+from bkctl.tikv.tikv import StoreClient
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.records import encode_key
+
+
+def test_a_few_regions_are_scattered_and_then_split_in_place(tmp_path, monkeypatch):
+    keys, warnings = [b"k%03d" % number for number in range(58)], []
+    monkeypatch.setattr(splitting, "_SCATTERED_PER_STORE", 3)
+    monkeypatch.setattr(splitting, "_LOOK_SECONDS", 0)
+    with Cluster(tmp_path, stores=4, replicas=1) as cluster, PdClient(cluster.pd_address) as pd:
+        stores = StoreClient(pd)
+        splitting.split_and_scatter(stores, keys, warnings.append)
+        regions = list(pd.scan_regions(b""))
+        assert [region.start_key for region in regions] == [b"", *map(encode_key, keys)]
+        assert (len(cluster.placement.scattered), warnings) == (13, [])
+        assert len(Counter(region.peers[0].store_id for region in regions)) > 1
+        # A stale entry would send a file to a store that no longer has the Region.
+        assert [stores.region_of(key).peers for key in keys] == [each.peers for each in regions[1:]]
