@@ -28,6 +28,13 @@ _CALL_SECONDS = 30.0
 _LOOK_SECONDS = 1.0
 _ANSWER_SECONDS = 0.5
 RESOURCE = "store-"
+# These measurements only feed Dask's web pages, and keep an idle process busy.
+_WITHOUT_DIAGNOSTICS = {
+    "distributed.worker.profile.enabled": False,
+    "distributed.admin.tick.interval": "1s",
+    "distributed.admin.system-monitor.interval": "10s",
+    "distributed.admin.system-monitor.gil.enabled": False,
+}
 _T = TypeVar("_T")
 
 
@@ -248,6 +255,7 @@ def import_dask(feature: str, *, has_web_pages: bool = True) -> Any:
     warnings.filterwarnings("ignore", module="distributed")
     if not has_web_pages:
         dask.config.set({f"distributed.{role}.http.routes": [] for role in ("scheduler", "worker")})
+        dask.config.set(_WITHOUT_DIAGNOSTICS)
     return distributed
 
 

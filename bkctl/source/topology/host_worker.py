@@ -13,6 +13,7 @@ import os
 import select
 import socket
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from bkctl.source.topology import protocol
 from bkctl.source.topology.protocol import LOOPBACK, Greeting, WorkerSettings
 
 _CLOSING_SECONDS = 5.0
+_HEARTBEAT_SECONDS = 10.0
 _STDIN = 0
 
 
@@ -93,7 +95,7 @@ async def _serve(settings: WorkerSettings, port: int, folder: Path) -> None:
 
     disconnected = asyncio.wrap_future(run_in_daemon_thread(_wait_until_disconnected))
     distributed = import_dask("--topology", has_web_pages=False)
-    worker: Any = distributed.Worker(
+    worker: Any = _with_few_heartbeats(distributed.Worker)(
         f"tls://{LOOPBACK}:{settings.scheduler_port}",
         name=settings.name,
         security=dask_security(settings.credentials),
@@ -115,6 +117,23 @@ async def _serve(settings: WorkerSettings, port: int, folder: Path) -> None:
         running.result()
     with contextlib.suppress(asyncio.TimeoutError):
         await asyncio.wait_for(worker.close(executor_wait=False), _CLOSING_SECONDS)
+
+
+def _with_few_heartbeats(base: Any) -> Any:
+    """Return a subclass of Dask's worker that reports its metrics rarely, and not twice a second.
+
+    Nothing uses the metrics, and SSH notices a lost host sooner than Dask does.
+    """
+
+    class Worker(base):  # type: ignore[misc]
+        _next_heartbeat = 0.0
+
+        async def heartbeat(self) -> None:
+            if time.monotonic() >= self._next_heartbeat:
+                self._next_heartbeat = time.monotonic() + _HEARTBEAT_SECONDS
+                await super().heartbeat()
+
+    return Worker
 
 
 async def _run(worker: Any) -> None:
