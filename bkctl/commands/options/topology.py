@@ -180,7 +180,7 @@ def pd_of_topology(
     from bkctl.regions.safe_point import fetch_gc_safe_point
 
     topology = cluster.topology
-    tls = _with_tiup_certificates(topology, tls)
+    tls = with_tiup_certificates(topology, tls)
     if topology.uses_tls and tls == TlsOptions():
         raise UsageError(
             f"{topology.path}: the cluster uses TLS. Pass its name from tiup cluster list to "
@@ -200,7 +200,7 @@ def pd_of_topology(
     return topology.pd, tls
 
 
-def _with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
+def with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
     """Return `tls`, or the certificates that TiUP keeps for the cluster if no TLS option is set."""
     ca, cert, key = (
         topology.tiup_file(f"tls/{name}") for name in ("ca.crt", "client.crt", "client.pem")
@@ -217,7 +217,7 @@ def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> fro
     urls = pd or topology.pd
     if urls is None:
         return frozenset()
-    return fetch_store_states(urls, _with_tiup_certificates(topology, tls).make()).draining
+    return fetch_store_states(urls, with_tiup_certificates(topology, tls).make()).draining
 
 
 def remote_workers(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,8 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.options.topology import host_workers
+from bkctl.commands.restore.hosts import with_target_hosts
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.overwrite import put_back
 from bkctl.commands.restore.source import restore_window, with_log, with_older_keys
@@ -18,7 +21,7 @@ from bkctl.commands.restore.to_tidb import into_tidb
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.restore.plan import RestoreRequest
+    from bkctl.restore.cluster.request import ClusterRequest
 
 HELP = """\
 Select the backup by NAME, with latest (the default), or with --at TS for the newest backup that
@@ -36,6 +39,10 @@ the keys, and its current timestamp must be later than the backup's. During the 
 in import mode and PD's schedulers are paused; both are reverted however the restore ends. If the
 restore fails, the ingested data stays, and --resume continues from there, also with --tidb.
 Another machine can resume it if both runs have the same --checkpoint-storage.
+
+With --topology on the command line, the target cluster's hosts read the backup and load it, so the
+restore is faster on more stores. --pd defaults to the topology's PD. A backup that the hosts
+cannot read passes through this machine, as it does without --topology.
 
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
 with --rename, new names (docs/undo.md). A table gets its final name only when it is complete.
@@ -60,6 +67,7 @@ directory, because the backup shares them. Only the owner can read the directory
 \b
 Example:
   bkctl restore latest --storage /backups --pd 10.0.0.1:2379   # empty cluster
+  bkctl restore latest --storage s3://bucket/backups --topology new   # on all hosts
   bkctl restore --storage /backups --pd 10.0.0.1:2379 --tidb 10.0.0.1:4000 \\
       --filter shop.orders --rename shop.orders=shop.orders_old   # one table
   bkctl restore latest --storage /backups --to /var/lib/restored   # directory
@@ -81,7 +89,10 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     TiDB, and print the result.
     """
     options.check()
-    pd = _target_pd(ctx, options.cluster.pd, options.directory.to)
+    options, remote = with_target_hosts(ctx, options)
+    pd = options.cluster.pd
+    if remote is None:
+        pd = _target_pd(ctx, pd, options.directory.to)
     request = options.request(ctx, pd)
     options.keys.check_in_backup()  # report invalid options before reading the repository
     empty_indexes = frozenset[tuple[int, int]]()
@@ -100,21 +111,20 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     first, last = restore_window(options.keys, request)
     request = replace(request, start_key=first, end_key=last)
     if pd is not None:
-        raise typer.Exit(_into_running_cluster(options, request, pd, empty_indexes))
+        into = options.cluster.request(request, pd, options.tls.make(), options.fetching.work_dir)
+        with nullcontext() if remote is None else host_workers(remote, request.storage) as pool:
+            code = _into_running_cluster(options, replace(into, hosts=pool), empty_indexes)
+        raise typer.Exit(code)
     as_json = options.output.json
     if code := into_directory(request, options.progress, as_json, dry_run=options.dry_run):
         raise typer.Exit(code)
 
 
 def _into_running_cluster(
-    options: RestoreOptions,
-    request: RestoreRequest,
-    pd: str,
-    empty_indexes: frozenset[tuple[int, int]],
+    options: RestoreOptions, into: ClusterRequest, empty_indexes: frozenset[tuple[int, int]]
 ) -> int:
     """Restore new tables, new versions of keys or the keys themselves, and return the exit code."""
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
-    into = options.cluster.request(request, pd, options.tls.make(), options.fetching.work_dir)
     if tidb.tidb is not None:
         return into_tidb(
             into, tidb.tidb, tidb, as_json, dry_run=dry_run, empty_indexes=empty_indexes

@@ -27,6 +27,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.query.get import BackupChoice
 from bkctl.commands.restore.to_cluster import IntoCluster
 from bkctl.commands.restore.to_directory import IntoDirectory
@@ -93,8 +94,9 @@ class Fetching(OptionGroup, frozen=True):
             metavar="N",
             min=1,
             help=(
-                "Number of files to download and verify in parallel. Default: 4. A value "
-                "above 4 per CPU core is lowered to that limit."
+                "Number of files to download and verify in parallel. Default: 4. With --topology, "
+                "it applies to each store, and the default is a quarter of the host's cores. A "
+                "value above 4 per CPU core is lowered to that limit."
             ),
         ),
     ] = None
@@ -123,6 +125,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     directory: IntoDirectory = IntoDirectory()
     cluster: IntoCluster = IntoCluster()
     tidb: IntoTidb = IntoTidb()
+    hosts: TopologyOptions = TopologyOptions()
     tls: TlsOptions = TlsOptions()
     tables: Filter = None
     keys: KeysOfKeyspace = KeysOfKeyspace()

@@ -12,7 +12,7 @@ from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.restore import damage_report
+from bkctl.commands.restore import damage_report, hosts
 from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl.maintain.check.file import Finding
-    from bkctl.restore.cluster.run import ClusterRequest, ClusterResult
+    from bkctl.restore.cluster.request import ClusterRequest
+    from bkctl.restore.cluster.run import ClusterResult
     from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.security import Tls
@@ -116,7 +117,7 @@ class IntoCluster(OptionGroup, frozen=True):
 
         `restore_request` specifies the backup and the data to restore.
         """
-        from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
+        from bkctl.restore.cluster.request import DEFAULT_REGION_SIZE, ClusterRequest
 
         if self.disable_ttl and self.as_new:
             raise UsageError(
@@ -271,6 +272,7 @@ def _document(
             for finding in result.findings
         ],
         "seconds": result.seconds,
+        **hosts.route_document(result.route),
         **damage_report.ranges_document(plan),
         **damage_report.repair_document(result.repair),
     }
@@ -308,6 +310,7 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         split = "to be split" if dry_run else "split"
         more = f", {split} at {format_count(result.borders, 'key')}" if result.borders else ""
         page.line(f"  regions {result.regions:,}{more}")
+        hosts.print_route(page, result.route)
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")

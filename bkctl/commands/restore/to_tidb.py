@@ -9,7 +9,7 @@ import typer
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
-from bkctl.commands.restore import damage_report
+from bkctl.commands.restore import damage_report, hosts
 from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
@@ -20,7 +20,7 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.restore.cluster.run import ClusterRequest
+    from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.tidb.model import RestoredTable, TablesResult
     from bkctl.ui.terminal.output import Page
 
@@ -145,6 +145,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
+        **hosts.route_document(result.route),
         **damage_report.ranges_document(result.plan),
     }
 
@@ -169,6 +170,8 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
     if result.taken_up:
         page.line(f"  resumed {format_size(result.taken_up)} were restored by an earlier run")
+    if result.cluster_id:
+        hosts.print_route(page, result.route)
     damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [

@@ -51,8 +51,7 @@ from bkctl.restore.cluster.preflight import (
     choose_split_keys,
     planned_key_ranges,
 )
-from bkctl.restore.cluster.request import DEFAULT_REGION_SIZE as DEFAULT_REGION_SIZE
-from bkctl.restore.cluster.request import ClusterRequest as ClusterRequest
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
 from bkctl.restore.plan import RestorePlan, planning

@@ -33,3 +33,7 @@ def read(job, emit, cancelled):
 
 def refuse(job):
     raise BkctlError("no route")
+
+
+def exit_agent(store):
+    os._exit(1)

@@ -1,0 +1,200 @@
+"""Tests restores whose data is loaded by workers on simulated SSH hosts."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from functools import partial
+from itertools import chain
+
+import pytest
+import yaml
+
+from bkctl.codec.cipher import make_cipher
+from bkctl.commands.restore import command
+from bkctl.errors import WorkerDiedError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.restore.cluster import hosts as host_work
+from bkctl.restore.cluster.hosts import in_jobs
+from bkctl.source.dask import host_pool
+from bkctl.source.topology.executor import RemoteCluster, topology_executor
+from bkctl.source.topology.login import Login
+from bkctl.source.topology.topology_file import read_topology
+from bkctl.storage.local import LocalStorage
+from bkctl.ui.terminal import log
+from examples.make_store import END_TS, MID_TS
+from tests.maintain.merge.chains import take_chain
+from tests.restore.into_cluster import Archive, restore
+from tests.restore.tidb import test_run as tables
+from tests.source.topology.host_jobs import exit_agent
+from tests.support.console import bkctl
+from tests.support.fake_cluster.certificates import make_certificates
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.ssh_hosts import USER, SshHosts
+
+made = tables.made
+KEY = "0123456789abcdef" * 2
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    """Yield two hosts with their Dask workers running, and their topology file."""
+    folder = tmp_path_factory.mktemp("hosts")
+    with SshHosts(folder / "home") as hosts:
+        hosts.add([folder / "one"])
+        hosts.add([folder / "two"])
+        path = hosts.cluster_dir / "meta.yaml"
+        login = Login(USER, hosts.cluster_dir / "ssh/id_rsa", folder / "known", True)
+        cluster = RemoteCluster(read_topology(str(path)), login, 1)
+        with topology_executor(cluster, partial(log.warning, "store_down")) as executor:
+            yield executor, path
+
+
+@pytest.fixture
+def on_hosts(deployed, monkeypatch):
+    """Return the options that use the running hosts, with a job for each file."""
+    executor, path = deployed
+    monkeypatch.setattr(
+        command, "host_workers", lambda remote, storage: executor.without_stores(remote.work_dir)
+    )
+    monkeypatch.setattr(host_work, "_JOB_BYTES", 1)
+    return "--topology", path
+
+
+@pytest.fixture
+def opened_here(monkeypatch):
+    """Return the list of the SST files that this process opens, except to compare the hosts'."""
+    opened, real_open, real_check = [], LocalStorage.open, host_pool._fingerprints
+
+    def open_file(self, name):
+        opened.extend([name] if name.endswith(".sst") else [])
+        return real_open(self, name)
+
+    def fingerprints(spec, names):
+        count, found = len(opened), real_check(spec, names)
+        del opened[count:]
+        return found
+
+    monkeypatch.setattr(LocalStorage, "open", open_file)
+    monkeypatch.setattr(host_pool, "_fingerprints", fingerprints)
+    return opened
+
+
+def test_every_item_is_in_one_job_of_adjacent_items():
+    rng = random.Random(1)
+    for count in (0, 1, 2, 64, 65, 700):
+        sizes = [rng.choice([0, 100, 300_000, 5_000_000]) for _ in range(count)]
+        jobs = list(in_jobs(range(count), sizes.__getitem__))
+        assert sorted(chain.from_iterable(jobs)) == list(range(count))
+        assert all(
+            0 < len(job) <= 64 and sum(sizes[at] for at in job[:-1]) < 1 << 19 for job in jobs
+        )
+    firsts = [job[0] for job in jobs]
+    assert max(firsts[:20]) - min(firsts[:20]) > count / 2
+
+
+def test_only_a_topology_on_the_command_line_is_a_target(archive, tmp_path):
+    arguments = "restore", "--storage", archive.repository
+    configured = bkctl(*arguments, env={"BKCTL_TOPOLOGY": "prod"})
+    assert (configured.code, "--to" in configured.stderr) == (2, True)
+    for other in (["--to", tmp_path / "db"], ["--as-new"]):
+        refused = bkctl(*arguments, "--topology", "prod", *other)
+        assert (refused.code, "cannot be used" in refused.stderr) == (2, True)
+
+
+@pytest.mark.thorough
+def test_the_topology_names_the_cluster_and_its_hosts_load_it(archive, tmp_path):
+    with SshHosts(tmp_path / "home") as hosts, Cluster(tmp_path, stores=4) as cluster:
+        hosts.add([tmp_path / "one"])
+        meta = yaml.safe_load((hosts.cluster_dir / "meta.yaml").read_text())
+        port = int(cluster.pd_address.rpartition(":")[2])
+        meta["topology"]["pd_servers"] = [{"host": "127.0.0.1", "client_port": port}]
+        (hosts.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
+        (tmp_path / "work").mkdir()
+        variables = {"HOME": str(hosts.home), "TIUP_HOME": "", "BKCTL_PD": "127.0.0.1:1"}
+        options = "--topology", "prod", "--ssh-accept-new", "--work-dir", tmp_path / "work"
+        done = bkctl("restore", "--storage", archive.repository, *options, env=variables)
+        assert done.code == 0, done.stderr
+        assert "through 1 host\n" in done.stdout
+        assert cluster.contents() == archive.contents[1]
+        assert cluster.is_normal
+        assert not list((tmp_path / "work").iterdir())
+
+
+@pytest.mark.thorough
+def test_an_encrypted_chain_is_loaded_over_tls_and_read_back_despite_a_lost_host(
+    archive, on_hosts, opened_here, tmp_path, monkeypatch
+):
+    cipher = make_cipher("aes128-ctr", KEY, None, lambda message: None)
+    store, cuts = archive.repository.parent / "store", (0, MID_TS, END_TS)
+    take_chain(store, tmp_path / "backups", cuts, sst_max_size=3000, cipher=cipher)
+    encrypted, files = Archive(tmp_path / "backups", archive.contents), make_certificates(tmp_path)
+    options = ["--crypter.method", "aes128-ctr", "--crypter.key", KEY, "--verify", "--json"]
+    options += ["--ca", files.ca, "--cert", files.cert, "--key", files.key]
+    real_send, sent = host_pool.HostPool._send, []
+
+    def send(self, job, agent):
+        sent.append(agent)
+        real_send(self, job, agent)
+        if len(sent) == 7:  # the first four jobs are checks
+            with pytest.raises(WorkerDiedError, match="not running"):
+                agent.ask(exit_agent)
+
+    monkeypatch.setattr(host_pool.HostPool, "_send", send)
+    with Cluster(tmp_path, stores=4, tls=files) as cluster:
+        opened_here.clear()
+        done = restore(encrypted, cluster, tmp_path, *on_hosts, *options)
+        assert done.code == 0, done.stderr
+        assert cluster.contents() == archive.contents[1]
+    assert (done.document["through"], done.document["hosts"]) == ("hosts", ["127.0.0.1"])
+    assert done.document["pairs_read_back"] == len(archive.contents[1])
+    assert "continuing without this host" in done.stderr
+    assert len(set(opened_here)) <= 4 < done.document["files"] / 2  # the key and the schemas
+
+
+@pytest.mark.thorough
+def test_a_corrupt_file_is_reported_and_the_restore_resumes_once_it_is_intact(
+    archive, on_hosts, tmp_path
+):
+    copy = Archive(shutil.copytree(archive.repository, tmp_path / "backups"), archive.contents)
+    with LocalStorage(copy.repository) as storage:
+        files = BackupDir(storage, "b0").read_meta().files
+    damaged = copy.repository / "b0" / max(files, key=lambda file: (file.cf, file.start_key)).name
+    intact = damaged.read_bytes()
+    damaged.write_bytes(intact[:40] + bytes([intact[40] ^ 1]) + intact[41:])
+    with Cluster(tmp_path, stores=1) as cluster:
+        failed = restore(copy, cluster, tmp_path, *on_hosts, "--json")
+        assert (failed.code, bool(failed.stdout)) == (5, True), failed.stderr
+        assert failed.document["through"] == "hosts"
+        assert [damaged.name in each["file"] for each in failed.document["damages"]] == [True]
+        assert cluster.is_normal
+        damaged.write_bytes(intact)
+        done = restore(copy, cluster, tmp_path, *on_hosts, "--json", "--resume")
+        assert done.code == 0, done.stderr
+        assert 0 < done.document["files_taken_up"] < done.document["files"]
+        assert cluster.contents() == archive.contents[1]
+
+
+@pytest.mark.thorough
+def test_a_backup_that_the_hosts_lack_passes_through_this_machine(
+    archive, on_hosts, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(host_pool, "_fingerprints", lambda spec, names: dict.fromkeys(names, b"?"))
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(archive, cluster, tmp_path, *on_hosts, "--verify")
+        assert done.code == 0, done.stderr
+        assert "through this machine, because no host can read the backup" in done.stdout
+        assert "is a different file on this host" in done.stderr
+        assert cluster.contents() == archive.contents[1]
+
+
+@pytest.mark.thorough
+def test_tables_are_rewritten_on_the_hosts(made, on_hosts, tmp_path):
+    with tables.in_use(made, tmp_path) as (cluster, tidb, sql):
+        before = tables.rows_of(cluster.contents())
+        options = "--filter", "shop.orders", "--region-size", "1KiB", "--json"
+        done = tables.restore(made, cluster, sql, *on_hosts, *options)
+        assert (done.code, done.document["through"]) == (0, "hosts"), done.stderr
+        assert [each["rows"] for each in done.document["tables"]] == [len(tables.HANDLES)]
+        expected = tables.expected_orders(tidb.tables["shop", "orders"]["id"])
+        assert tables.rows_of(cluster.contents()) == before | expected
