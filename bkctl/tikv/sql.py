@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -18,6 +18,7 @@ from bkctl.security import Tls
 
 if TYPE_CHECKING:
     from pymysql.connections import Connection
+    from typing_extensions import Self
 
 DEFAULT_PORT = 4000
 _CLIENT_ERRORS = range(2000, 3000)

@@ -46,9 +46,10 @@ class TopologyOptions(OptionGroup, frozen=True):
             "--topology",
             metavar="NAME|FILE",
             help=(
-                "Read all stores of a TiUP cluster on their own hosts, over SSH. Specify the "
-                "cluster's name from tiup cluster list, its meta.yaml, or its topology file. "
-                "bkctl copies itself to each host that does not have this version."
+                "Work on the hosts of a TiUP cluster, over SSH: each reads its own stores, or its "
+                "share of a backup. Specify the cluster's name from tiup cluster list, its "
+                "meta.yaml, or its topology file. bkctl copies itself to each host that does not "
+                "have this version."
             ),
         ),
     ] = None

@@ -127,7 +127,13 @@ def _into_running_cluster(
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if tidb.tidb is not None:
         return into_tidb(
-            into, tidb.tidb, tidb, as_json, dry_run=dry_run, empty_indexes=empty_indexes
+            into,
+            tidb.tidb,
+            tidb,
+            options.progress,
+            as_json,
+            dry_run=dry_run,
+            empty_indexes=empty_indexes,
         )
     if options.cluster.as_new:
         return put_back(into, options.progress, as_json, dry_run=dry_run)

@@ -14,7 +14,7 @@ from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
     from bkctl.commands.restore.options import RestoreOptions
-    from bkctl.restore.cluster.hosts import Route
+    from bkctl.source.model.read_place import ReadPlace
     from bkctl.source.topology.executor import RemoteCluster
     from bkctl.ui.terminal.output import Page
 
@@ -51,16 +51,8 @@ def with_target_hosts(
     return replace(options, cluster=replace(options.cluster, pd=pd), tls=tls), remote
 
 
-def route_document(route: Route) -> dict[str, object]:
-    """Return the JSON fields that say which way the data takes."""
-    return {
-        "through": "hosts" if route.hosts else "this_machine",
-        "hosts": list(route.hosts),
-        "through_reason": route.reason,
-    }
-
-
-def print_route(page: Page, route: Route) -> None:
+def print_route(page: Page, route: ReadPlace) -> None:
     """Print the line of a restore's report that says which way the data takes."""
     way = format_count(len(route.hosts), "host") if route.hosts else "this machine"
-    page.line(f"  through {way}" + (f", because {route.reason}" if route.reason else ""))
+    also = ", and this machine" if route.hosts and route.reason else ""
+    page.line(f"  through {way}{also}" + (f", because {route.reason}" if route.reason else ""))

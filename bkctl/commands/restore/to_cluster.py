@@ -19,6 +19,7 @@ from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.read_places import read_place_fields
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -272,7 +273,7 @@ def _document(
             for finding in result.findings
         ],
         "seconds": result.seconds,
-        **hosts.route_document(result.route),
+        **read_place_fields(result.route),
         **damage_report.ranges_document(plan),
         **damage_report.repair_document(result.repair),
     }

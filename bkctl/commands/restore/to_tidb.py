@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.framework.declare import only_if_given, option
+from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report, hosts
 from bkctl.commands.restore.to_cluster import record_restore_result
@@ -15,6 +16,7 @@ from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.ui.reports.read_places import read_place_fields
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -66,6 +68,7 @@ def into_tidb(
     request: ClusterRequest,
     address: str,
     tidb: IntoTidb,
+    progress: ProgressMode,
     as_json: bool,
     *,
     dry_run: bool,
@@ -77,6 +80,7 @@ def into_tidb(
     """
     from bkctl.restore.tidb.model import TablesRequest
     from bkctl.restore.tidb.run import plan_tables, restore_tables
+    from bkctl.ui.progress.transfer import TransferLine
 
     what = request.what
     for name, is_given in (
@@ -93,8 +97,9 @@ def into_tidb(
     if dry_run:
         result = plan_tables(tables)
     else:
-        result = restore_tables(tables, lambda message: log.warning("cluster", message))
-        interrupts.settle()
+        with closing(TransferLine(progress.value)) as line:
+            result = restore_tables(tables, lambda text: log.warning("cluster", text), line.show)
+            interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
@@ -145,7 +150,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
-        **hosts.route_document(result.route),
+        **read_place_fields(result.route),
         **damage_report.ranges_document(result.plan),
     }
 

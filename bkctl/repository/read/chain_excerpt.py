@@ -49,9 +49,9 @@ class ChainExcerpt(Struct, frozen=True):
     cipher: Cipher | None
 
     @property
-    def size(self) -> int:
-        """The stored size of the files, which may have other keys too."""
-        return sum(file.size for layer in self.layers for file in layer.files)
+    def file_sizes(self) -> dict[tuple[str, str], int]:
+        """The stored size of each file, by backup and name. A file may have other keys too."""
+        return {(own.name, file.name): file.size for own in self.layers for file in own.files}
 
     def batches(self, storage: Storage) -> Iterator[PairBatch]:
         """Yield the pairs as of the end of the chain; raise DamagedBackupError if it is corrupt."""

@@ -8,40 +8,27 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
-
-from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Emitted, JobLost
-from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.source.dask.messages import Refused
 from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.model.read_place import ReadPlace
+from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.tikv.tikv import StoreClient
 
 if TYPE_CHECKING:
     from bkctl.source.dask.host_pool import HostPool
 
-_PROBED_FILES = 8
 # Items share a job until it has this many bytes or items, because each job has a fixed cost.
 _JOB_BYTES, _JOB_ITEMS = 512 << 10, 64
 _A = TypeVar("_A")
 _R = TypeVar("_R")
-
-
-class Route(Struct, frozen=True):
-    """The way that a restore's data takes: through `hosts`, or else through this machine.
-
-    `reason` says why the hosts of --topology are not used.
-    """
-
-    hosts: tuple[str, ...] = ()
-    reason: str = ""
 
 
 class HostWork:
@@ -106,23 +93,28 @@ def choose_route(
     stores: StoreClient,
     layout: Layout,
     warn: Callable[[str], None],
-) -> tuple[Route, HostWork | None]:
+) -> tuple[ReadPlace, HostWork | None]:
     """Return the way that the data takes, and the hosts' workers unless that is this machine."""
     pool = request.hosts
     if pool is None:
-        return Route(), None
-    work = HostWork(request, pool, stores, layout)
-    if plan.repairs is not None and any(plan.repairs.replacements):
-        reason = "the repaired copies of the damaged files are here"
-    elif problem := pool.keep_readers(request.what.storage, _probed_objects(plan)):
+        return ReadPlace(), None
+    work, repairs = HostWork(request, pool, stores, layout), plan.repairs
+    if repairs is not None and any(repairs.replacements):
+        reason = "only it has the repaired copies of the damaged files"
+    elif problem := pool.keep_readers(request.what.storage, chain_samples(plan.loaded.backups)):
         reason = f"no host can read the backup ({problem})"
     elif problem := pool.keep(check_target, work.target):
         reason = f"no host reaches the cluster ({problem})"
     else:
-        return Route(pool.hosts), work
+        reason = ""
+        if request.what.storage.overlay:
+            reason = "it has the temporary backup for --log or --fill-from"
+        elif repairs is not None:
+            reason = "it checks the files for --skip-damaged"
+        return ReadPlace(pool.hosts, reason), work
     pool.close()
     warn(f"the data passes through this machine, because {reason}")
-    return Route(reason=reason), None
+    return ReadPlace(reason=reason), None
 
 
 def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Sequence[_A]]:
@@ -139,11 +131,3 @@ def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Seque
     order = list(range(len(starts) - 1))
     random.Random(0).shuffle(order)
     return (items[starts[number] : starts[number + 1]] for number in order)
-
-
-def _probed_objects(plan: RestorePlan) -> list[str]:
-    """Return the objects by which a host shows that it has the backups, and not just their path."""
-    ends = plan.loaded.backups[0], plan.loaded.backups[-1]
-    step = max(1, len(plan.files) // _PROBED_FILES)
-    files = (each.object_name for each in islice(plan.files, 0, None, step))
-    return sorted({*(each.backup_dir.object_name(META_NAME) for each in ends), *files})

@@ -36,7 +36,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
 from bkctl.restore.cluster.host_worker import Host
-from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
+from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader, loader_for
@@ -56,6 +56,7 @@ from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.sst_check_and_build import SstValidator
+from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.tikv.pd import PdClient
@@ -95,7 +96,7 @@ class ClusterResult(Struct, frozen=True):
     seconds: float = 0.0
     settings: SettingsReport | None = None
     repair: RepairReport = RepairReport()
-    route: Route = Route()
+    route: ReadPlace = ReadPlace()
 
     @property
     def has_failed_settings(self) -> bool:
@@ -205,7 +206,7 @@ class _ClusterRestore:
             for key in choose_split_keys(plan, request.region_size)
             if self._stores.region_key(key) not in self._regions
         ]
-        self._route = Route()
+        self._route = ReadPlace()
         self._hosts: HostWork | None = None
         self._repair: IndexRepair | None = None
         if plan.losses and not self._layout.is_raw:

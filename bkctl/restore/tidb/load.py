@@ -7,16 +7,17 @@ this machine or on the cluster's hosts, and the result is ingested.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import count, pairwise
 
 from msgspec import Struct
 
 from bkctl.maintain.check.file import WRITE
+from bkctl.maintain.fetch.progress import Advance, FetchProgress
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.repository.read.chain_excerpt import Excerpts
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import loader_for
@@ -65,6 +66,7 @@ class TableLoader(Struct, frozen=True):
     stores: StoreClient
     workers: HostWork | RewritePool
     warn: Callable[[str], None]
+    advance: Advance
 
     def load(
         self,
@@ -87,6 +89,7 @@ class TableLoader(Struct, frozen=True):
             moving, keys = span
             return Slice(excerpts.of(keys), moving.chosen.table, moving.made, moving.number)
 
+        on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
         with undisturbed(self.stores, into.pd, into.tls, (window,), self.warn):
             split_and_scatter(self.stores, _split_keys(spans), self.warn)
             if isinstance(self.workers, RewritePool):
@@ -94,7 +97,9 @@ class TableLoader(Struct, frozen=True):
                 return
             jobs = (
                 (some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)])
-                for some in in_jobs(spans, lambda span: excerpts.of(span[1]).size)
+                for some in in_jobs(
+                    spans, lambda span: sum(excerpts.of(span[1]).file_sizes.values())
+                )
             )
             with closing(self.workers.run(load_slices, jobs)) as results:
                 for slices, totals in results:
@@ -111,6 +116,20 @@ class TableLoader(Struct, frozen=True):
             loader = loader_for(self.stores, LAYOUT, folder, into.rate_limit, into.deadline)
             with pd.threads(into.what.jobs, "load") as threads:
                 pool.move(jobs, threads, loader.load_all, on_loaded)
+
+
+def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Advance) -> OnLoaded:
+    """Return `on_loaded`, with a progress report. A file counts once one of its slices is done."""
+    left = {name: size for each in wanted for name, size in each.file_sizes.items()}
+    files, total, done = len(left), sum(left.values()), 0
+
+    def report(job: Slice, made: SliceMade) -> None:
+        nonlocal done
+        on_loaded(job, made)
+        done += sum(left.pop(name, 0) for name in job.source.file_sizes)
+        advance(FetchProgress(files - len(left), files, done, total))
+
+    return report
 
 
 def _spans(parts: Sequence[Moving], borders: Sequence[bytes]) -> Iterator[_Span]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.maintain.check.file import Finding
-from bkctl.restore.cluster.hosts import Route
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
+from bkctl.source.model.read_place import ReadPlace
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tikv.sql import SqlServer
 
@@ -66,7 +66,7 @@ class TablesResult(Struct, frozen=True):
     seconds: float = 0.0
     check_seconds: float = 0.0
     problems: tuple[str, ...] = ()
-    route: Route = Route()
+    route: ReadPlace = ReadPlace()
     taken_up: int = 0
 
     @property

@@ -23,12 +23,13 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
+from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
-from bkctl.restore.cluster.hosts import HostWork, Route, choose_route
+from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import Reader, check_layout, choose_split_keys
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
@@ -52,6 +53,7 @@ from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
+from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild
@@ -81,7 +83,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         return run.result(started_at)
 
 
-def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
+def restore_tables(request: TablesRequest, warn: Warn, advance: Advance) -> TablesResult:
     """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
     Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
@@ -97,7 +99,7 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
             return TablesResult(plan, findings=plan.findings)
         run = _TableRestore(request, plan, stack, warn)
         run.check()
-        run.restore(movers)
+        run.restore(movers, advance)
         return run.result(started_at)
 
 
@@ -137,7 +139,7 @@ class _TableRestore:
         self._stale: list[ChosenTable] = []
         self._taken_up = 0
         self._check_seconds = 0.0
-        self._route = Route()
+        self._route = ReadPlace()
         self._hosts: HostWork | None = None
 
     def _new_progress(self) -> Progress:
@@ -241,13 +243,13 @@ class _TableRestore:
             if each.has_rows and (size := known.of(physical_ids(each.table))) is not None:
                 self._sizes[each.new_name] = size
 
-    def restore(self, movers: RewritePool) -> None:
+    def restore(self, movers: RewritePool, advance: Advance) -> None:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
         into = self._request.into
         try:
             self._begin()
             created = self._create()
-            self._load(created, self._hosts or movers)
+            self._load(created, self._hosts or movers, advance)
             self._complete_tables(created)
             interrupts.settle()
             self._publish()
@@ -364,7 +366,9 @@ class _TableRestore:
             )
         return {names[name]: table for name, table in found.items()}
 
-    def _load(self, created: dict[TableName, Table], workers: HostWork | RewritePool) -> None:
+    def _load(
+        self, created: dict[TableName, Table], workers: HostWork | RewritePool, advance: Advance
+    ) -> None:
         """Ingest the slices that no earlier run has ingested."""
         parts: list[Moving] = []
         loading: dict[int, tuple[TableProgress, Slicing]] = {}
@@ -388,7 +392,7 @@ class _TableRestore:
 
         into = replace(self._request.into, region_size=self._progress.region_size)
         parts.sort(key=lambda moving: moving.part.new.prefix)
-        loader = TableLoader(into, self._plan, self._stores, workers, self._warn)
+        loader = TableLoader(into, self._plan, self._stores, workers, self._warn, advance)
         loader.load(parts, on_loaded, is_loaded)
         with self._checkpoint.changing():
             for each in tables:
