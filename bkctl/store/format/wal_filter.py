@@ -18,61 +18,25 @@ exactly around such a step back, and at the end of a chunk, where one may follow
 
 from __future__ import annotations
 
-import functools
 import struct
 from collections.abc import Callable, Collection, Iterator
 from itertools import chain, pairwise
 
 import numpy as np
-from msgspec import Struct
 
-from bkctl.codec.varint import decode_uvarint, encode_uvarint
-from bkctl.errors import CorruptionError
-from bkctl.store.format.record_chunks import PADDING, Offsets, at_every_offset, slices
+from bkctl.codec.varint import encode_uvarint
+from bkctl.store.format.record_chunks import Offsets, at_every_offset, slices
 from bkctl.store.format.wal_chunks import WalChunk
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
+from bkctl.store.format.wal_writes import write_families, write_offsets
 
 _HEADER = struct.Struct("<QI")
-_WITH_FAMILY, _WITHOUT_FAMILY = (4, 5, 6, 8, 14, 16), (0, 1, 2, 7, 15, 17)
-_TWO_STRINGS, _BLOB_INDEXES = (1, 2, 5, 6, 14, 15, 16, 17), (16, 17)
+_BLOB_INDEXES = (16, 17)
 _DELETION, _FAMILY_DELETION = b"\0", b"\4"
-# A distance that leads beyond any chunk.
-_INVALID = 1 << 40
-# With fewer batches than this, a step in Python is faster than one in NumPy.
-_FEW_BATCHES = 24
 # RocksDB holds a whole batch in memory.
 _JOINED_SIZE = 4 << 20
 # Far more than a store writes while it records an ingestion in its MANIFEST.
 _EXACT_TAIL = 1 << 20
-
-
-class _Tables(Struct, frozen=True):
-    """Look-up tables by the two bytes at the start of a write or a string, in little-endian order.
-
-    - `head_size`: the size of the write's tag and column family ID, or _INVALID.
-    - `family`: the column family ID.
-    - `has_value`: whether the write has a second string.
-    - `string_size`: the size of a string with its length, or 0 if the length takes more bytes.
-    """
-
-    head_size: Offsets
-    family: Offsets
-    has_value: Offsets
-    string_size: Offsets
-
-
-@functools.cache
-def _tables() -> _Tables:
-    words = np.arange(1 << 16)
-    first, second = words & 0xFF, words >> 8
-    has_family = np.isin(first, _WITH_FAMILY) & (second < 0x80)
-    two_bytes = np.where(second < 0x80, 2 + (first & 0x7F | second << 7), 0)
-    return _Tables(
-        np.where(has_family, 2, np.where(np.isin(first, _WITHOUT_FAMILY), 1, _INVALID)),
-        np.where(has_family, second, 0),
-        np.isin(first, _TWO_STRINGS).astype(np.int64),
-        np.where(first < 0x80, 1 + first, two_bytes),
-    )
 
 
 def unflushed_batches(
@@ -90,7 +54,7 @@ def unflushed_batches(
     if not len(chunk.starts):
         return
     data, sequences, counts = chunk.data, chunk.sequences, chunk.counts
-    starts = _write_offsets(chunk, counts)
+    starts = write_offsets(chunk)
     if starts is None:
         yield from map(mark_blobs, slices(data, chunk.starts, chunk.ends))
         return
@@ -100,7 +64,7 @@ def unflushed_batches(
     ends[:-1] = starts[1:]
     ends[firsts[1:][counts > 0] - 1] = chunk.ends[counts > 0]
     heads = at_every_offset(data, "<u2")[starts]
-    is_kept = ~np.isin(np.arange(0x80), list(flushed))[_tables().family[heads]]
+    is_kept = (~np.isin(np.arange(0x80), list(flushed))).take(write_families(heads))
     tags = heads & 0xFF
     is_blob = is_kept & ((tags == _BLOB_INDEXES[0]) | (tags == _BLOB_INDEXES[1]))
     if is_blob.any():
@@ -152,67 +116,3 @@ def _with_marked_blobs(
     for start, end in zip(starts.tolist(), ends.tolist(), strict=True):
         marked[start:end] = mark_blobs(header + data[start:end])[BATCH_HEADER_SIZE:]
     return bytes(marked)
-
-
-def _write_offsets(chunk: WalChunk, counts: Offsets) -> Offsets | None:
-    """Return the offset of every write, by walking through all batches at once.
-
-    Return None unless each batch consists of exactly `counts` ordinary writes.
-    """
-    if (counts > chunk.ends - chunk.starts).any():
-        return None
-    data, tables = chunk.data, _tables()
-    words, beyond = at_every_offset(data, "<u2"), len(data) - len(PADDING) + 1
-    found = np.empty(int(counts.sum()), np.int64)
-    # With the longest batches first, the unfinished ones are always at the start of the arrays.
-    order = np.argsort(-counts)
-    slots, left = (np.cumsum(counts) - counts)[order], counts[order]
-    positions = chunk.starts[order] + BATCH_HEADER_SIZE
-    steps = int(left[_FEW_BATCHES]) if len(left) > _FEW_BATCHES else 0
-    for step, unfinished in enumerate(np.searchsorted(-left, -np.arange(steps)).tolist()):
-        pos = positions[:unfinished]
-        found[slots[:unfinished] + step] = pos
-        heads = words[pos]
-        pos = np.minimum(pos + tables.head_size[heads], beyond)
-        pos = np.minimum(pos + _string_sizes(data, words, pos), beyond)
-        pos += _string_sizes(data, words, pos) * tables.has_value[heads]
-        positions[:unfinished] = np.minimum(pos, beyond)
-    for lane in np.flatnonzero(left > steps).tolist():
-        offsets = _walk(data, int(positions[lane]), int(left[lane]) - steps)
-        if offsets is None:
-            return None
-        found[slots[lane] + steps : slots[lane] + left[lane]] = offsets[:-1]
-        positions[lane] = offsets[-1]
-    return found if np.array_equal(positions, chunk.ends[order]) else None
-
-
-def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
-    """Return the size of the strings at `positions` with their lengths; _INVALID from 256 MiB."""
-    sizes = _tables().string_size[words[positions]]
-    if not sizes.all():
-        long = np.flatnonzero(sizes == 0)
-        word = at_every_offset(data, "<u4")[positions[long]].astype(np.int64)
-        low = word & 0x7F | word >> 1 & 0x7F << 7 | word >> 2 & 0x7F << 14
-        four_bytes = np.where(word >> 31, _INVALID, 4 + (low | word >> 3 & 0x7F << 21))
-        sizes[long] = np.where(word >> 23 & 1, four_bytes, 3 + low)
-    return sizes
-
-
-def _walk(data: bytes, pos: int, count: int) -> list[int] | None:
-    """Return the offsets of `count` writes from `pos` and their end, or None if one is unusual."""
-    offsets = [pos]
-    try:
-        for _ in range(count):
-            tag = data[pos]
-            if tag in _WITH_FAMILY and data[pos + 1] < 0x80:
-                pos += 1
-            elif tag not in _WITHOUT_FAMILY:
-                return None
-            length, pos = decode_uvarint(data, pos + 1)
-            if tag in _TWO_STRINGS:
-                length, pos = decode_uvarint(data, pos + length)
-            pos += length
-            offsets.append(pos)
-    except (IndexError, CorruptionError):
-        return None
-    return offsets if pos <= len(data) else None

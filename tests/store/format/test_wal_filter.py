@@ -10,9 +10,10 @@ import pytest
 from rocksdict import Options, Rdict, WriteBatch
 
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, write_records
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.store.datadir.layout import locate
-from bkctl.store.format import wal_chunks, wal_filter
+from bkctl.store.format import wal_chunks, wal_filter, wal_writes
 from bkctl.store.format.wal_chunks import read_chunks
 from bkctl.store.format.wal_filter import unflushed_batches
 from bkctl.store.format.wal_reader import located_batches
@@ -150,6 +151,49 @@ def test_a_value_of_several_megabytes_is_filtered_too() -> None:
 def test_a_chunk_with_an_unusual_batch_is_left_to_rocksdb(count: int, body: bytes) -> None:
     batches = [struct.pack("<QI", n, 1) + b"\0\1k" for n in range(1, count)]
     batches.insert(1, struct.pack("<QI", 1, 1) + body)
+    assert filtered(batches, {0}, exact=False) == batches
+
+
+def bulk_batches(rng: random.Random, value: bytes = b"") -> list[bytes]:
+    """Return long batches with TiKV's keys, between short ones; all values end with `value`."""
+    batches, sequence = [], 1
+    for count in (2, 1500, 0, 3000, 1, 700):
+        writes = []
+        for _ in range(count):
+            head = rng.choice([b"\0", b"\1", b"\4\1", b"\5\1", b"\4\2", b"\5\2", b"\5\3"])
+            key = b"z" + encode(rng.randbytes(rng.choice([5, 19, 38, 150])))
+            write = head + text(key if head[1:] == b"\1" else key + rng.randbytes(8))
+            # A value that ends like a tag must not make the next write seem to start earlier.
+            content = rng.randbytes(rng.randrange(90)) + value + rng.choice([b"\4", b"\5"])
+            writes.append(write + text(content) if head[0] & 1 else write)
+        batches.append(struct.pack("<QI", sequence, count) + b"".join(writes))
+        sequence += count
+    return batches
+
+
+@pytest.mark.parametrize("is_misleading", [False, True])
+def test_long_batches_are_walked_from_guessed_writes(is_misleading: bool, monkeypatch) -> None:
+    lanes, walk_lanes = [], wal_writes._walk_lanes
+
+    def noting(data, starts, ends):
+        lanes.append(len(starts))
+        return walk_lanes(data, starts, ends)
+
+    monkeypatch.setattr(wal_writes, "_walk_lanes", noting)
+    lookalike = b"\4\1" + text(b"z" + encode(bytes(19)))
+    batches = bulk_batches(random.Random(1), lookalike * is_misleading)
+    found = writes_of(filtered(batches, {0, 1}, exact=True))
+    assert [each for each in found if each[1] > 1] == [e for e in writes_of(batches) if e[1] > 1]
+    assert all(len(write) <= 3 for _, family, write in found if family <= 1)
+    assert lanes[0] > 50
+    assert lanes[1:] == ([len(batches)] if is_misleading else [])
+
+
+@pytest.mark.parametrize("change", [-1, 1])
+def test_a_long_batch_with_a_wrong_count_is_left_to_rocksdb(change: int) -> None:
+    batches = bulk_batches(random.Random(1))
+    for number, count in (1, 1500 + change), (3, 3000 - change):
+        batches[number] = batches[number][:8] + struct.pack("<I", count) + batches[number][12:]
     assert filtered(batches, {0}, exact=False) == batches
 
 

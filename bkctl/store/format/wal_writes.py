@@ -1,0 +1,174 @@
+"""Locate the writes in a chunk of WAL batches, with NumPy.
+
+A write can only be found from the one before it, so many lanes are walked at once, one write per
+step. Each batch starts a lane. A bulk load has few batches with thousands of writes, so a long
+batch gets further lanes, at offsets that look like the start of one of TiKV's writes:
+
+    batches   |....|..|.........................................|...|
+    lanes     |--->|->|------->|-------->|------>|------------->|-->|
+
+Such a guess is proved if the lane before it ends exactly there. Otherwise the batches are walked
+again without guesses. `bkctl.store.titan.log_entries` shows the format of the writes.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+from msgspec import Struct
+
+from bkctl.codec.strings import gather
+from bkctl.codec.varint import decode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.store.format.record_chunks import PADDING, Offsets, at_every_offset
+from bkctl.store.format.wal_chunks import WalChunk
+from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
+
+_WITH_FAMILY, _WITHOUT_FAMILY = (4, 5, 6, 8, 14, 16), (0, 1, 2, 7, 15, 17)
+_TWO_STRINGS = (1, 2, 5, 6, 14, 15, 16, 17)
+# A distance that leads beyond any chunk.
+_INVALID = 1 << 40
+# With fewer lanes than this, a step in Python is faster than one in NumPy.
+_FEW_LANES = 24
+# In a long batch, a write is sought in a window of this size at the start of each stride.
+_STRIDE, _WINDOW = 4096, 384
+# A data key is `z`, groups of eight bytes and a marker, and outside the lock CF a timestamp.
+_GROUP, _FULL_MARKER, _LEAST_MARKER, _TS_SIZE = 9, 0xFF, 0xF7, 8
+_LOCK_FAMILY, _WRITE_FAMILY = 1, 2
+
+
+class _Tables(Struct, frozen=True):
+    """Look-up tables by the two bytes at the start of a write or a string, in little-endian order.
+
+    - `head_size`: the size of the write's tag and column family ID, or _INVALID.
+    - `family`: the column family ID.
+    - `has_value`: whether the write has a second string.
+    - `string_size`: the size of a string with its length, or 0 if the length takes more bytes.
+    """
+
+    head_size: Offsets
+    family: Offsets
+    has_value: Offsets
+    string_size: Offsets
+
+
+@functools.cache
+def _tables() -> _Tables:
+    words = np.arange(1 << 16)
+    first, second = words & 0xFF, words >> 8
+    has_family = np.isin(first, _WITH_FAMILY) & (second < 0x80)
+    two_bytes = np.where(second < 0x80, 2 + (first & 0x7F | second << 7), 0)
+    return _Tables(
+        np.where(has_family, 2, np.where(np.isin(first, _WITHOUT_FAMILY), 1, _INVALID)),
+        np.where(has_family, second, 0),
+        np.isin(first, _TWO_STRINGS).astype(np.int64),
+        np.where(first < 0x80, 1 + first, two_bytes),
+    )
+
+
+def write_families(heads: Offsets) -> Offsets:
+    """Return the column family ID of each write, given its first two bytes as a number."""
+    return _tables().family.take(heads)
+
+
+def write_offsets(chunk: WalChunk) -> Offsets | None:
+    """Return the offset of every write in one or more batches, in ascending order.
+
+    Return None unless each batch consists of as many ordinary writes as its header says.
+    """
+    bodies, guesses = chunk.starts + BATCH_HEADER_SIZE, _guess_writes(chunk)
+    found = None
+    if len(guesses):
+        starts, ends = (np.sort(np.concatenate((each, guesses))) for each in (bodies, chunk.ends))
+        found = _walk_lanes(chunk.data, starts, ends)
+    if found is None:
+        found = _walk_lanes(chunk.data, bodies, chunk.ends)
+    if found is None or not np.array_equal(found.searchsorted(chunk.ends), chunk.counts.cumsum()):
+        return None
+    return found
+
+
+def _guess_writes(chunk: WalChunk) -> Offsets:
+    """Return ascending offsets inside the long batches at which a write probably starts."""
+    data = np.frombuffer(chunk.data, np.uint8)
+    windows = np.arange(int(chunk.starts[0]), int(chunk.ends[-1]) - _STRIDE, _STRIDE)
+    batches = chunk.starts.searchsorted(windows, side="right") - 1
+    is_inside = windows > chunk.starts[batches] + _STRIDE // 2
+    windows = windows[is_inside & (windows + _STRIDE < chunk.ends[batches])]
+    seen = gather(data, windows, _WINDOW).ravel()
+    hits = np.flatnonzero((seen[:-_GROUP] == ord("z")) & (seen[_GROUP:] == _FULL_MARKER))
+    numbers = hits // _WINDOW
+    keys = windows[numbers] + hits % _WINDOW
+    # Before a key are its length, and either a tag, or a tag and a column family ID.
+    tags, kinds, lengths = (data[keys - back].astype(np.int64) for back in (3, 2, 1))
+    is_versioned = lengths % _GROUP == 0
+    is_default = is_versioned & (kinds <= 1)
+    is_write = (tags >> 1 == 2) & (kinds == np.where(is_versioned, _WRITE_FAMILY, _LOCK_FAMILY))
+    is_write = (is_write | is_default) & (lengths % _GROUP <= 1) & (lengths > 2 * _GROUP)
+    markers = data.take(keys + lengths - 1 - _TS_SIZE * is_versioned, mode="clip")
+    index = np.flatnonzero(is_write & (markers >= _LEAST_MARKER) & (markers < _FULL_MARKER))
+    index = index[np.diff(numbers[index], prepend=-1) > 0]
+    guesses: Offsets = keys[index] - 3 + is_default[index]
+    return guesses
+
+
+def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
+    """Return the sorted offsets of the writes from each of `starts` up to its element of `ends`.
+
+    Return None unless ordinary writes fill each lane exactly.
+    """
+    tables = _tables()
+    words, beyond = at_every_offset(data, "<u2"), len(data) - len(PADDING) + 1
+    found, pos = [], starts
+    while True:
+        going = (pos < ends).nonzero()[0]
+        if len(going) < len(pos):
+            if (pos > ends).any():
+                return None
+            pos, ends = pos.take(going), ends.take(going)
+        if len(pos) <= _FEW_LANES:
+            break
+        found.append(pos)
+        heads = words[pos].astype(np.int64)
+        pos = np.minimum(pos + tables.head_size.take(heads), beyond)
+        pos = np.minimum(pos + _string_sizes(data, words, pos), beyond)
+        pos += _string_sizes(data, words, pos) * tables.has_value.take(heads)
+    rest: list[int] = []
+    for start, end in zip(pos.tolist(), ends.tolist(), strict=True):
+        if not _walk(data, start, end, rest):
+            return None
+    offsets = np.concatenate((*found, np.array(rest, np.int64)))
+    offsets.sort()
+    return offsets
+
+
+def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
+    """Return the size of the strings at `positions` with their lengths; _INVALID from 256 MiB."""
+    sizes = _tables().string_size.take(words[positions])
+    if np.count_nonzero(sizes) < len(sizes):
+        long = np.flatnonzero(sizes == 0)
+        word = at_every_offset(data, "<u4")[positions[long]].astype(np.int64)
+        low = word & 0x7F | word >> 1 & 0x7F << 7 | word >> 2 & 0x7F << 14
+        four_bytes = np.where(word >> 31, _INVALID, 4 + (low | word >> 3 & 0x7F << 21))
+        sizes[long] = np.where(word >> 23 & 1, four_bytes, 3 + low)
+    return sizes
+
+
+def _walk(data: bytes, pos: int, end: int, offsets: list[int]) -> bool:
+    """Append the offsets of one lane's writes; return whether ordinary writes fill it exactly."""
+    try:
+        while pos < end:
+            offsets.append(pos)
+            tag = data[pos]
+            if tag in _WITH_FAMILY and data[pos + 1] < 0x80:
+                pos += 1
+            elif tag not in _WITHOUT_FAMILY:
+                return False
+            length, pos = decode_uvarint(data, pos + 1)
+            if tag in _TWO_STRINGS:
+                length, pos = decode_uvarint(data, pos + length)
+            pos += length
+    except (IndexError, CorruptionError):
+        return False
+    return pos == end
