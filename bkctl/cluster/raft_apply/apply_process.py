@@ -6,6 +6,7 @@ ApplyLog. Those in parentheses are used only for a rescue or a comparison of rep
 
     PinLog     open the Raft log's files, which fixes their current state
     RenewPin   for a running store: move that state to just after the KV store's snapshot
+    ReadAhead  start reading Raft Engine's files in the background
     (LoseLog)  instead of PinLog: the store has no Raft log
     (NoteGap)  read the Regions' states from before a gap in the WAL
     (NeedsLog) replay the WAL, and return whether the store ever applied a Raft entry
@@ -29,18 +30,33 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from bkctl.cluster.raft_apply.apply import Applier, ApplyLimit, ApplyProgress
 from bkctl.cluster.raft_apply.log_position import LogPosition, find_log_position
 from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus, status_of_replica
+from bkctl.cluster.raft_apply.requests import (
+    ApplyLog,
+    BorrowEntries,
+    Finish,
+    LendEntries,
+    LoseLog,
+    NeedsLog,
+    NoteGap,
+    PinLog,
+    ReadAhead,
+    ReadLog,
+    RenewPin,
+    TellDamage,
+    TellEnds,
+)
 from bkctl.cluster.raft_apply.rescued_log import LogDoubts, return_unusable_entries
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.wal_refill import Refill, Span, applied_indexes
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
-from bkctl.cluster.raft_log.excerpt import Excerpt, ExcerptLog, LogEnd, excerpts_of, log_ends
-from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
+from bkctl.cluster.raft_log.excerpt import ExcerptLog, LogEnd, excerpts_of, log_ends
+from bkctl.cluster.raft_log.locate import EnginePlace
 from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
 from bkctl.cluster.raft_log.log_reads import LogReads
 from bkctl.cluster.raft_log.pin import pin_raft_log
@@ -53,147 +69,18 @@ from bkctl.process.folders import temp_file_errors
 from bkctl.process.threads import Threads
 from bkctl.store.datadir.memfd import memory_folder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.datadir.read_policy import UNRESTRICTED, StoreReads
 from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_ident
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.kv import KvStore
     from bkctl.store.encryption.dictionary import AtRest, AtRestPlace
-    from bkctl.store.format.wal_salvage import GapStart
 
 _BATCH = 1024
 # Memory for a copy of the Raft log of a running, encrypted store.
 _COPY_BYTES = 64 << 20
 
 
-class PinLog(Struct, frozen=True):
-    """A request to the Raft log subprocess to snapshot the store's Raft log files.
-
-    - `place`: the location of the Raft log.
-    - `folder`: a private directory for temporary files.
-    - `is_live`: whether a process has the store open.
-    - `point_in_time`: whether corruption at the end of the log ends the log instead of failing.
-    - `at_rest`: the location of the encryption keys, if the store is encrypted at rest.
-    - `salvages`: whether a log that cannot be opened counts as lost instead of failing.
-    - `reads`: the restrictions on reading the store.
-    - `is_early`: whether RenewPin will follow.
-    """
-
-    place: EnginePlace | RocksPlace
-    folder: Path
-    is_live: bool
-    point_in_time: bool
-    at_rest: AtRestPlace | None = None
-    salvages: bool = False
-    reads: StoreReads = UNRESTRICTED
-    is_early: bool = False
-
-    @property
-    def path(self) -> Path:
-        """The Raft log's directory, for messages."""
-        return self.place.folders[0] if isinstance(self.place, EnginePlace) else self.place.path
-
-
-class RenewPin(Struct, frozen=True):
-    """A request to move the snapshot that `pin` took to the present, which takes milliseconds."""
-
-    pin: PinLog
-
-
-class LoseLog(Struct, frozen=True):
-    """A request to continue without the Raft log, which is missing from the directory `path`."""
-
-    path: Path
-    at_rest: AtRestPlace | None
-
-
-class TellEnds(Struct, frozen=True):
-    """A request for the store's ID, and the end of each Region's log."""
-
-
-class LendEntries(Struct, frozen=True):
-    """A request for the entries that continue another store's logs, which end at `wanted`.
-
-    The log is read again for the first such request, from the indexes in `keep_from` on, which must
-    also cover the later requests.
-    """
-
-    pin: PinLog
-    keep_from: Mapping[int, int]
-    wanted: Mapping[int, LogEnd]
-
-
-class BorrowEntries(Struct, frozen=True):
-    """A request to keep entries of the store `lender` in a temporary file in `folder`."""
-
-    lender: str
-    folder: Path
-    excerpts: list[Excerpt]
-
-
-class NoteGap(Struct, frozen=True):
-    """A request to prepare for filling a gap in the WAL, which must not have been replayed yet.
-
-    `folder` is the directory of the store snapshot, and `source` is the store's own directory.
-    """
-
-    folder: Path
-    source: Path
-    start: GapStart
-
-
-class TellDamage(Struct, frozen=True):
-    """A request for the damage to the Raft log, and the key ranges that a WAL gap still affects."""
-
-
-class ReadLog(Struct, frozen=True):
-    """A request to the Raft log subprocess to open the store snapshot and read the Raft log.
-
-    - `folder`: the directory of the store snapshot.
-    - `source`: the store's own directory, for messages.
-    - `imports`: the store's directory of SST files to ingest.
-    - `tells`: whether to reply with the store's identity and the status of each replica.
-    - `salvages`: whether to use what is valid of a damaged Raft log, and to rebuild the store's
-      identity record (StoreIdent) if it was lost.
-    - `store_id`: the store ID for the rebuilt record, or None to infer it from the Regions.
-    - `borrows`: whether entries of other stores will be joined to the log.
-    """
-
-    folder: Path
-    source: Path
-    imports: Path
-    tells: bool
-    salvages: bool = False
-    store_id: int | None = None
-    borrows: bool = False
-
-
-class NeedsLog(Struct, frozen=True):
-    """A request to open the store snapshot, and tell whether it ever applied a Raft entry."""
-
-    read: ReadLog
-
-
-class ApplyLog(Struct, frozen=True):
-    """A request to the Raft log subprocess to apply log entries to the store snapshot.
-
-    - `mode`: how far to apply each Region's log by default.
-    - `decided`: the Regions whose logs are applied to the end, because this store's replica was
-      selected for the backup. It maps each Region ID to the Region's conf_ver at that selection.
-      If a log entry raises conf_ver further, the voters may have changed, and `mode` applies again.
-    """
-
-    mode: RaftLogMode
-    decided: Mapping[int, int] = field(default_factory=dict)
-
-
-class Finish(Struct, frozen=True):
-    """A request to the Raft log subprocess to flush the applied entries and close the store
-    snapshot.
-    """
-
-
-_Preparation = PinLog | RenewPin | LoseLog | NoteGap
+_Preparation = PinLog | RenewPin | ReadAhead | LoseLog | NoteGap
 _Loan = TellEnds | LendEntries | BorrowEntries
 _Request = _Preparation | _Loan | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
 
@@ -264,6 +151,8 @@ class Applying:
             self._pinned = self._pin(request, self._at_rest)
         elif isinstance(request, RenewPin):
             self._renew_pin(request.pin)
+        elif isinstance(request, ReadAhead):
+            self._read_ahead(request.pin)
         elif isinstance(request, LoseLog):
             self._at_rest = _open_keys(request.at_rest)
             damage = (
@@ -314,6 +203,11 @@ class Applying:
             if not request.salvages:
                 raise
             self._pinned = _PinnedLog(pinned.path, None, str(e))
+
+    def _read_ahead(self, request: PinLog) -> None:
+        pinned = self._pinned
+        assert pinned is not None
+        if pinned.files is None:
             return
         if request.reads.policy.is_low_priority:
             priority.lower()

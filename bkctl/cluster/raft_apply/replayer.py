@@ -12,6 +12,21 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from bkctl.cluster.raft_apply.requests import (
+    ApplyLog,
+    BorrowEntries,
+    Finish,
+    LendEntries,
+    LoseLog,
+    NeedsLog,
+    NoteGap,
+    PinLog,
+    ReadAhead,
+    ReadLog,
+    RenewPin,
+    TellDamage,
+    TellEnds,
+)
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.errors import WorkerDiedError
 from bkctl.process.heap import keep_memory
@@ -27,7 +42,7 @@ from bkctl.store.snapshot.wal_copies import WalGap
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.apply_process import Applying, PinLog, ReadLog
+    from bkctl.cluster.raft_apply.apply_process import Applying
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.raft_log.excerpt import Excerpt, LogEnd
     from bkctl.store.encryption.dictionary import AtRestPlace
@@ -92,9 +107,12 @@ class RaftReplayer(Replayer):
 
     def captured(self, view: StoreSnapshot) -> None:
         if self._pin is not None:
-            from bkctl.cluster.raft_apply.apply_process import RenewPin
-
             self._ask(RenewPin(self._pin))
+        elif isinstance(self.place, EnginePlace) and not self._options.salvages:
+            # A rescue decides later whether it can use the log of a stopped store.
+            self._pin_log(self.place, view, is_early=False)
+        if self._pin is not None:
+            self._ask(ReadAhead(self._pin))
 
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage, self._scratch = view.damage, view.folder
@@ -104,8 +122,6 @@ class RaftReplayer(Replayer):
         self._may_be_lost &= "raft" in view.state.families
         if self.place is None:
             return
-        from bkctl.cluster.raft_apply.apply_process import NoteGap
-
         if self._pin is None:
             self._pin_log(self.place, view, is_early=False)
         self._gap = next((each for each in view.damage.uncertain if isinstance(each, WalGap)), None)
@@ -115,8 +131,6 @@ class RaftReplayer(Replayer):
     def _pin_log(
         self, place: EnginePlace | RocksPlace, view: StoreSnapshot, *, is_early: bool
     ) -> None:
-        from bkctl.cluster.raft_apply.apply_process import PinLog
-
         options = self._options
         self._pin = PinLog(
             place,
@@ -134,8 +148,6 @@ class RaftReplayer(Replayer):
 
         Call this before `read`, and then `lend` and `borrow` (`bkctl.cluster.lending`).
         """
-        from bkctl.cluster.raft_apply.apply_process import TellEnds
-
         self._read(tells=False)
         store_id, ends = self._ask(TellEnds())
         return store_id, ends
@@ -144,8 +156,6 @@ class RaftReplayer(Replayer):
         self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
     ) -> Iterator[list[Excerpt]]:
         """Yield the entries that `LendEntries` describes, in batches."""
-        from bkctl.cluster.raft_apply.apply_process import LendEntries
-
         if self._pin is not None:
             yield from self._replies(
                 LendEntries(replace(self._pin, salvages=True), keep_from, wanted)
@@ -153,8 +163,6 @@ class RaftReplayer(Replayer):
 
     def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
         """Keep a batch of entries from the store named `lender` in a temporary file."""
-        from bkctl.cluster.raft_apply.apply_process import BorrowEntries
-
         self._ask(BorrowEntries(lender, self._scratch, excerpts))
 
     def begin(self, folder: Path, *, has_wal: bool) -> bool:
@@ -167,8 +175,6 @@ class RaftReplayer(Replayer):
         if self.place is not None:
             return True
         if self._may_be_lost:
-            from bkctl.cluster.raft_apply.apply_process import LoseLog, NeedsLog
-
             self._ask(LoseLog(self._data_dir, self._at_rest))
             if self._ask(NeedsLog(self._read_request(tells=False))) == [True]:
                 return True
@@ -201,8 +207,6 @@ class RaftReplayer(Replayer):
         It maps each Region ID to the Region's conf_ver when its replicas were compared. A later
         membership change ends this special treatment.
         """
-        from bkctl.cluster.raft_apply.apply_process import ApplyLog
-
         batches = self._ask(ApplyLog(self._options.raft_log, decided or {}))
         # If a Region is reported twice, the last status wins.
         found = {each.region_id: each for each in chain.from_iterable(batches)}
@@ -211,12 +215,11 @@ class RaftReplayer(Replayer):
 
     def finish(self) -> None:
         """Flush all changes to SST files in the store snapshot, and stop the subprocess."""
-        from bkctl.cluster.raft_apply.apply_process import Finish
-        from bkctl.cluster.raft_apply.wal_refill import stored_span
-
         self._ask(Finish())
         self._helper.close()
         if self._options.salvages:
+            from bkctl.cluster.raft_apply.wal_refill import stored_span
+
             self._damage.uncertain += (
                 UncertainKeys(each.trouble, *stored_span(each.start_key, each.end_key))
                 for each in self.replica_statuses
@@ -233,8 +236,6 @@ class RaftReplayer(Replayer):
     def _read(self, *, tells: bool) -> list[Any]:
         replies = self._ask(self._read_request(tells=tells))
         if self._options.salvages:
-            from bkctl.cluster.raft_apply.apply_process import TellDamage
-
             self._log_damage, unfilled = self._ask(TellDamage())
             if self._gap is not None and unfilled is not None:
                 self._narrow_gap(self._gap, unfilled)
@@ -242,8 +243,6 @@ class RaftReplayer(Replayer):
         return replies
 
     def _read_request(self, *, tells: bool) -> ReadLog:
-        from bkctl.cluster.raft_apply.apply_process import ReadLog
-
         imports, options = self._data_dir / "import", self._options
         salvages, store_id = options.salvages, options.store_id
         return ReadLog(
