@@ -68,6 +68,38 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
     Returns two arrays: the leftmost insertion index of each sought string, and whether it was
     found. Both batches must be sorted and non-empty.
     """
+    slots = strings.slots()
+    if slots is not None and 0 < (sought.width or int(sought.lengths.max())) <= slots.shape[1]:
+        at, is_found, unsure = _search_slots(slots, strings.lengths, sought)
+    else:
+        at, is_found, unsure = _search_padded(strings, sought)
+    for number in unsure.tolist():
+        string = sought[number]
+        place = at[number] = bisect_left(strings, string)
+        is_found[number] = place < len(strings) and strings[place] == string
+    return at, is_found
+
+
+def _search_slots(slots: U8, lengths: I64, sought: ByteStrings) -> tuple[I64, Mask, I64]:
+    """Search strings in place, together with the arbitrary bytes that follow them in their `slots`.
+
+    Return the result of `search`, and the positions in it that may be wrong.
+    """
+    padded = sought.padded()
+    rows = np.zeros((len(sought), slots.shape[1]), np.uint8)
+    as_scalars(rows[:, : padded.shape[1]], "V")[:] = as_scalars(padded, "V")
+    # A slot before the result is less than the padded string, and so is the string in it.
+    at = as_scalars(slots, "S").searchsorted(as_scalars(rows, "S"))
+    near = np.minimum(at, len(slots) - 1)
+    same, lengths = first_differences(slots.take(near, axis=0), rows), lengths.take(near)
+    is_prefix = same >= lengths
+    is_found = is_prefix & (lengths == sought.lengths)
+    # A proper prefix is less than the sought string, but its slot can be greater.
+    return at, is_found, np.flatnonzero(is_prefix & (lengths < sought.lengths))
+
+
+def _search_padded(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask, I64]:
+    """Search a padded copy of the strings; return the same as `_search_slots`."""
     ends = strings[0], strings[len(strings) - 1], sought[0], sought[len(sought) - 1]
     # Skip the shared prefix, but keep at least one byte of each string even if they are unsorted.
     shortest = min(each.width or int(each.lengths.min()) for each in (strings, sought))
@@ -82,11 +114,7 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
         found = strings.take(np.minimum(at, len(strings) - 1))
         is_found = found.scalars() == sought.scalars()
         unsure = np.flatnonzero(is_found & (found.lengths != sought.lengths))
-    for number in unsure.tolist():
-        string = sought[number]
-        place = at[number] = bisect_left(strings, string, int(at[number]))
-        is_found[number] = place < len(strings) and strings[place] == string
-    return at, is_found
+    return at, is_found, unsure
 
 
 def unequal(ours: ByteStrings, theirs: ByteStrings) -> Mask:

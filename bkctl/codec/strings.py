@@ -165,9 +165,7 @@ class ByteStrings:
         """
         if len(pieces) == 1:
             return pieces[0]
-        data, starts = pieces[0].data, [piece.starts for piece in pieces]
-        if any(piece.data is not data for piece in pieces):
-            data, starts = _spanned(pieces)
+        data, starts = shared_buffer(pieces)
         lengths = np.concatenate([piece.lengths for piece in pieces])
         joined = cls(data, np.concatenate(starts), lengths)
         commons = [piece.common for piece in pieces if piece.common is not None]
@@ -207,10 +205,7 @@ class ByteStrings:
         if self.blocks is not None:
             taken.blocks = self.blocks.thinned(index, len(self))
         if self.common is not None and len(index):
-            # In sorted order, two strings' common prefix is the minimum over the strings between
-            # them.
-            firsts = np.concatenate(([0], index[:-1] + 1))
-            taken.common = np.minimum.reduceat(self.common[: index[-1] + 1], firsts)
+            taken.common = _common_among(self.common, index)
         return taken
 
     def trimmed(self, head: int, tail: int) -> ByteStrings:
@@ -288,6 +283,28 @@ class ByteStrings:
         rows: U8 = np.ndarray(shape, np.uint8, self.data, first, (stride, 1))
         rows.flags.writeable = False
         return rows
+
+    def slots(self) -> U8 | None:
+        """Return a matrix whose row `i` starts with string `i`, and ends with arbitrary bytes.
+
+        Nothing is copied, so return None unless the buffer has this layout.
+        """
+        if not self.stride or not len(self):
+            return None
+        first = int(self.starts[0])
+        slots = self.data[first : first + len(self) * self.stride]
+        return slots.reshape(-1, self.stride) if len(slots) == len(self) * self.stride else None
+
+    def folded(self, operation: np.ufunc) -> U8:
+        """Combine one or more strings of equal length with a bytewise XOR, OR or AND."""
+        rows = self.rows()
+        if self.stride is None or self.stride < rows.shape[1] or len(self) <= _FEW_ROWS:
+            return folded(operation, rows)
+        # Including the bytes between the strings is faster than copying the strings.
+        first = int(self.starts[0])
+        slots = self.data[first : int(self.starts[-1])].reshape(-1, self.stride)
+        one: U8 = operation(folded(operation, slots)[: self.width], rows[-1])
+        return one
 
     def packed(self) -> ByteStrings:
         """Return a batch of the same byte strings that is faster to view as a matrix.
@@ -445,11 +462,30 @@ def _uniform_width(lengths: I64) -> int | None:
     return None if (lengths != width).any() else width
 
 
+def _common_among(common: I64, index: I64) -> I64:
+    """Return the common prefix lengths of the sorted strings at the ascending positions `index`."""
+    # Two strings' common prefix is the minimum over the strings between them.
+    stops, common = index + 1, common[: index[-1] + 1]
+    gaps = (index[1:] != stops[:-1]).nonzero()[0]
+    if 2 * len(gaps) >= len(index):
+        return np.minimum.reduceat(common, np.concatenate(([0], stops[:-1])))
+    # Each reduction has a fixed cost, so leave out the strings that keep their predecessor.
+    kept = common.take(index)
+    if len(gaps):
+        bounds = np.stack((stops.take(gaps), index.take(gaps + 1)), axis=1).ravel()
+        skipped = np.minimum.reduceat(common, bounds)[::2]
+        kept[gaps + 1] = np.minimum(kept.take(gaps + 1), skipped)
+    return kept
+
+
 def _copy_used_ranges(strings: ByteStrings) -> tuple[U8, I64]:
     """Copy only the bytes that a batch's strings occupy into a new, smaller buffer.
 
     Returns the new buffer and the offset of each string in it.
     """
+    low, high = int(strings.starts.min()), int((strings.starts + strings.lengths).max())
+    if high - low <= int(strings.lengths.sum()) + _GAP * (len(strings) - 1):
+        return strings.data[low:high].copy(), strings.starts - low
     order = np.argsort(strings.starts, kind="stable")
     starts = strings.starts[order]
     ends = np.maximum.accumulate(starts + strings.lengths[order])
@@ -465,11 +501,13 @@ def _copy_used_ranges(strings: ByteStrings) -> tuple[U8, I64]:
     return data, moved
 
 
-def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:
-    """Copy the data of several batches of byte strings into one new buffer.
+def shared_buffer(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:
+    """Return a buffer with the strings of several non-empty batches, and their offsets in it.
 
-    Returns the buffer and, for each batch, the offsets of its strings in that buffer.
+    The bytes are copied only if the batches use different buffers.
     """
+    if all(piece.data is pieces[0].data for piece in pieces):
+        return pieces[0].data, [piece.starts for piece in pieces]
     buffers: list[U8] = []
     starts: list[I64] = []
     offset = 0

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from itertools import pairwise
+from random import Random
 
+import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +30,35 @@ def test_search_positions_match_bisect(head, there, other_head, sought):
     at, is_there = search(ByteStrings.of(there), ByteStrings.of(sought))
     assert at.tolist() == [bisect_left(there, each) for each in sought]
     assert is_there.tolist() == [each in there for each in sought]
+
+
+@pytest.mark.parametrize("seed", range(rounds(3, soak=50)))
+def test_search_ignores_the_bytes_after_each_string(seed: int) -> None:
+    rng = Random(seed)
+
+    def some(longest: int) -> list[bytes]:
+        return sorted(
+            bytes(rng.choices([0, 1, 255], k=rng.randint(0, longest)))
+            for _ in range(rng.randint(1, 20))
+        )
+
+    for _ in range(100):
+        there, sought = some(4), some(rng.randint(0, 6))
+        data = b"".join((each + bytes(rng.choices([0, 1, 255], k=5)))[:5] for each in there)
+        rows = np.frombuffer(data, np.uint8).reshape(-1, 5)
+        column = ByteStrings.of_rows(rows, np.array([*map(len, there)]))
+        at, is_there = search(column, ByteStrings.of(sought))
+        assert at.tolist() == [bisect_left(there, each) for each in sought]
+        assert is_there.tolist() == [each in there for each in sought]
+
+
+@pytest.mark.parametrize("share", [0.1, 0.9, 1])
+def test_thinned_strings_keep_their_common_prefix_lengths(share: float) -> None:
+    rng = Random(1)
+    column = ByteStrings.of(sorted(bytes(rng.choices([1, 2], k=12)) for _ in range(500)))
+    column.common = common_with_previous(column, column.padded())
+    thinned = column.thinned(np.array(sorted(rng.sample(range(500), int(500 * share)))))
+    assert thinned.common[1:].tolist() == [prefix(*each) for each in pairwise(thinned.tolist())]
 
 
 @settings(max_examples=rounds(100, soak=3000))

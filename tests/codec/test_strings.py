@@ -155,3 +155,12 @@ def test_compact_copy_does_not_keep_a_decompression_buffer_alive() -> None:
     assert kept is not None
     assert (list(kept.blocks), kept.firsts.tolist()) == ([stored], [2])
     assert values.slice(0, 2).compact().blocks is None
+
+
+@pytest.mark.parametrize("count", [1, 64, 65, 200])
+@pytest.mark.parametrize("strided", [False, True])
+def test_strings_are_folded_without_the_bytes_between_them(count: int, strided: bool) -> None:
+    strings = [Random(number).randbytes(9) for number in range(count)]
+    found = column_of(strings, strided=strided).trimmed(3, 0).folded(np.bitwise_xor)
+    expected = functools.reduce(operator.xor, (int.from_bytes(s[3:], "big") for s in strings))
+    assert found.tobytes() == expected.to_bytes(6, "big")

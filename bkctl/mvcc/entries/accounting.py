@@ -17,7 +17,7 @@ import numpy as np
 
 from bkctl.codec.crc64 import xored_crcs, xored_crcs_of_one_length
 from bkctl.codec.memcomparable import decode
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, folded, transposed
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, transposed
 from bkctl.errors import CorruptionError
 
 _WORD, _GROUP = 8, 9
@@ -86,8 +86,8 @@ class Accounting:
 
         Return False, and add nothing, if the raw lengths differ or a key is malformed.
         """
-        rows = keys.side_by_side().reshape(len(keys), -1)
-        in_any, in_all = folded(np.bitwise_or, rows), folded(np.bitwise_and, rows)
+        keys = keys.packed()
+        in_any, in_all = keys.folded(np.bitwise_or), keys.folded(np.bitwise_and)
         # With the same markers in all keys, their OR is valid only if each of them is.
         if (in_any != in_all)[_WORD::_GROUP].any():
             return False
@@ -96,9 +96,9 @@ class Accounting:
         except CorruptionError:
             return False  # the caller names the malformed key
         if values.width is None or values.width > _MAX_ALIKE_VALUE:
-            self._add(_raw_words(rows), np.full(len(keys), size), values)
+            self._add(_raw_words(keys.rows()), np.full(len(keys), size), values)
             return True
-        key = _raw_words(folded(np.bitwise_xor, rows)[np.newaxis]).tobytes()[:size]
+        key = _raw_words(keys.folded(np.bitwise_xor)[np.newaxis]).tobytes()[:size]
         self.total_kvs += len(keys)
         self.total_bytes += len(keys) * (size + values.width)
         self.crc64xor ^= xored_crcs_of_one_length(key, values)

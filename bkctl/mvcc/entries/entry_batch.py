@@ -69,9 +69,12 @@ class EntrySegment(Struct):
 
         Entries whose value is in the default CF are skipped.
         """
+        if len(self.default_keys) == len(self):
+            return
         keys, values = self._encoded_keys(), self.short_values
         if len(self.default_keys):
-            keys, values = keys.take(~self.is_long), values.take(~self.is_long)
+            rows = np.flatnonzero(~self.is_long)
+            keys, values = keys.take(rows), values.take(rows)
         accounting.add_entries(keys, values)
 
     def _encoded_keys(self) -> ByteStrings:

@@ -17,8 +17,9 @@ from __future__ import annotations
 import bz2
 import struct
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cached_property
+from operator import eq
 
 import cramjam
 import lz4.block
@@ -56,7 +57,8 @@ _LZ4_OLD_HEADER = 8
 _MAX_VARINT = 10
 # The first format in which a payload starts with its uncompressed size as a varint.
 _SIZED_FORMAT = 2
-_USUAL = frozenset({LZ4, LZ4HC, ZSTD})
+_LZ4S = frozenset({LZ4, LZ4HC})
+_USUAL = _LZ4S | {ZSTD}
 # The largest value of a three-byte varint.
 _MAX_USUAL = (1 << 21) - 1
 _TRAILER = BLOCK_TRAILER_SIZE
@@ -166,6 +168,21 @@ class Decompressor:
             if plain_bytes <= 0:
                 break
         return bodies, sizes
+
+    def put_all(self, bodies: Sequence[Body], places: Sequence[memoryview]) -> bool:
+        """Do as `put` does for one or more blocks, with less work per block if all are lz4.
+
+        Return False, with any content in `places`, unless `put` would return True for each.
+        """
+        codecs, streams = zip(*bodies, strict=True)
+        if not _LZ4S.issuperset(codecs):
+            return all(map(self.put, codecs, streams, places))
+        sizes = list(map(len, places))
+        try:
+            has_prefix = any(map(eq, map(_U32.unpack_from, streams), zip(sizes)))
+            return not has_prefix and list(map(_lz4_into, streams, places, sizes)) == sizes
+        except (*_FAILURES, struct.error, cramjam.DecompressionError):
+            return False
 
     def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
         """Decompress one SST block's payload `body` directly into the output buffer `place`.

@@ -118,10 +118,10 @@ def decode_blocks(
 
 def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:
     """Return how many records of the batch `columns` were decoded from each of the SST `blocks`."""
-    starts = np.cumsum([blocks.start, *blocks.sizes[:-1]])
+    bounds = np.array([blocks.start, *blocks.sizes]).cumsum()
     # Every value, even an empty one, starts inside its block, which ends with a restart array.
-    firsts = np.searchsorted(columns.values.starts, starts)
-    return np.diff(firsts, append=len(columns))
+    firsts = columns.values.starts.searchsorted(bounds)
+    return firsts[1:] - firsts[:-1]
 
 
 def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64, I64] | None:

@@ -6,6 +6,7 @@ Their uncompressed sizes are known, so the blocks of many files can share one ou
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 
 from msgspec import Struct
 
@@ -54,11 +55,13 @@ def unpack(pieces: Sequence[PackedBlocks], room: PlainBlocks) -> None:
 
     Raise CorruptionError if a block cannot be decompressed.
     """
-    places = iter(room)
-    for piece in pieces:
-        put = piece.codec.put
-        for number, ((kind, body), place) in enumerate(zip(piece.bodies, places, strict=False)):
-            if not put(kind, body, place):
+    left = iter(room)
+    for piece in filter(len, pieces):
+        places = list(islice(left, len(piece)))
+        if piece.codec.put_all(piece.bodies, places):
+            continue
+        for number, ((kind, body), place) in enumerate(zip(piece.bodies, places, strict=True)):
+            if not piece.codec.put(kind, body, place):
                 with located(piece.name, piece.handles[number].offset):
                     payload = piece.stored[number].view[:-BLOCK_TRAILER_SIZE]
                     place[:] = piece.codec.decompress(kind, payload, MAX_BLOCK_SIZE)

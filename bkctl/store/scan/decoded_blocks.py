@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate, chain
 
 import numpy as np
 from msgspec import Struct
@@ -87,8 +88,8 @@ def _add_sequences(
     columns: Columns, file_blocks: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> None:
     """Give the records of ingested files the sequence number of their file."""
-    last_blocks = np.cumsum(list(map(len, file_blocks))) - 1
-    stops = np.cumsum(row_counts(columns, blocks))[last_blocks].tolist()
+    ends = list(accumulate((group.size for group in file_blocks), initial=blocks.start))[1:]
+    stops = columns.values.starts.searchsorted(ends).tolist()
     for group, start, stop in zip(file_blocks, [0, *stops], stops, strict=False):
         if group.sequence is None:
             continue
@@ -119,23 +120,21 @@ def _stored_blocks(
         return None
     counts = row_counts(columns, blocks)
     firsts = np.cumsum(counts) - counts
-    ends = np.cumsum(blocks.sizes) + blocks.start
+    sizes = np.array(blocks.sizes)
+    ends = sizes.cumsum() + blocks.start
     is_reusable = np.logical_and.reduceat(is_plain, firsts)
     # The last byte has flags for features that not every reader supports, such as a hash index.
     is_reusable &= blocks.data[ends - 1] == 0
     is_reusable &= np.repeat(
         [group.for_reuse for group in file_blocks], list(map(len, file_blocks))
     )
-    stored = [block for group in file_blocks for block in group.blocks.stored]
-    buffer, stops = blocks.data.data, ends.tolist()
-    index, kept = [], []
-    for number in np.flatnonzero(is_reusable).tolist():
-        block = stored[number]
-        if not block.codec:
-            size, stop = blocks.sizes[number], stops[number]
-            if size < _MIN_REUSED_BLOCK_SIZE:
-                continue
-            block = StoredBlock(DECOMPRESSED, buffer, stop - size, stop)
-        index.append(number)
-        kept.append(block)
+    stored = list(chain.from_iterable(group.blocks.stored for group in file_blocks))
+    is_copied = np.array([bool(block.codec) for block in stored])
+    index = np.flatnonzero(is_reusable & (is_copied | (sizes >= _MIN_REUSED_BLOCK_SIZE)))
+    buffer = blocks.data.data
+    bounds = zip(index.tolist(), (ends - sizes)[index].tolist(), ends[index].tolist(), strict=True)
+    kept = [
+        stored[number] if stored[number].codec else StoredBlock(DECOMPRESSED, buffer, start, stop)
+        for number, start, stop in bounds
+    ]
     return StoredBlocks(kept, firsts[index], counts[index]) if kept else None

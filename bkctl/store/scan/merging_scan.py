@@ -18,6 +18,7 @@ import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -25,7 +26,7 @@ import numpy.typing as npt
 
 from bkctl.codec.sorted_strings import first_differences, search, stable_order
 from bkctl.codec.stored_blocks import StoredBlocks, combine_blocks
-from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars
+from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, shared_buffer
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
 from bkctl.sst.read.batch_decoder import Columns
@@ -291,21 +292,21 @@ def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
     if any(piece.values.blocks is not None for piece in pieces):
         places = np.empty(len(order), np.int64)
         places[order] = np.arange(len(order))
-        values.blocks = _blocks_among(pieces, places)
+        stops = list(accumulate(map(len, pieces)))
+        values.blocks = _blocks_among(pieces, np.split(places, stops[:-1]))
     return values
 
 
-def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
+def _blocks_among(pieces: Sequence[Columns], places: Sequence[I64]) -> StoredBlocks | None:
     """Find the compressed SST blocks whose records remain together after a merge.
 
     An SST writer can copy these blocks unchanged. `pieces` are the merged record batches, and
-    `places` holds the new position of each record.
+    `places` holds the new positions of each batch's records.
     """
-    stops = np.cumsum([len(piece) for piece in pieces]).tolist()
     return combine_blocks(
         [
-            piece.values.blocks.spread(places[stop - len(piece) : stop])
-            for piece, stop in zip(pieces, stops, strict=True)
+            piece.values.blocks.spread(own)
+            for piece, own in zip(pieces, places, strict=True)
             if piece.values.blocks is not None
         ]
     )
@@ -323,16 +324,24 @@ def _insert_sorted(many: Columns, few: Columns) -> Columns | None:
         at[same] += many.trailers[at[same]] > few.trailers[same]
     total = len(many) + len(few)
     places = at + np.arange(len(few))
-    left = np.ones(total, np.bool_)
-    left[places] = False
-    order = np.empty(total, np.int64)
-    others = np.flatnonzero(left)
-    order[others], order[places] = np.arange(len(many)), np.arange(len(many), total)
+    is_many = np.ones(total, np.bool_)
+    is_many[places] = False
+    others = is_many.nonzero()[0]
+    # Each place gets a record of `many` first, which is faster than scattering these records.
+    sources = np.zeros(total, np.int64)
+    sources[others] = np.arange(len(many))
 
     def put(of_many: npt.NDArray[Any], of_few: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        return np.concatenate((of_many, of_few)).take(order)
+        merged = of_many.take(sources, axis=0, mode="clip")
+        merged[places] = of_few
+        return merged
 
-    rows = _padded([many.keys, few.keys], [others, places])
+    slots, inserted = many.keys.slots(), few.keys.padded()
+    if slots is None or not 0 < inserted.shape[1] <= slots.shape[1]:
+        rows = _padded([many.keys, few.keys], [others, places])
+    else:
+        rows = slots.take(sources, axis=0, mode="clip")
+        as_scalars(rows[:, : inserted.shape[1]], "V")[places] = as_scalars(inserted, "V")
     keys = ByteStrings.of_rows(rows, put(many.keys.lengths, few.keys.lengths))
     assert many.keys.common is not None  # set in every decoded or merged batch
     # Only the inserted records and their successors have a new predecessor.
@@ -340,7 +349,8 @@ def _insert_sorted(many: Columns, few: Columns) -> Columns | None:
     new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
     common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))
     keys.common[new] = np.minimum(common, np.minimum(keys.lengths[new], keys.lengths[new - 1]))
+    data, starts = shared_buffer([many.values, few.values])
+    values = ByteStrings(data, put(*starts), put(many.values.lengths, few.values.lengths))
+    values.blocks = _blocks_among([many, few], [others, places])
     is_distinct = many.is_distinct and few.is_distinct and not len(same)
-    return Columns(
-        keys, put(many.trailers, few.trailers), _values_in(order, [many, few]), is_distinct
-    )
+    return Columns(keys, put(many.trailers, few.trailers), values, is_distinct)
