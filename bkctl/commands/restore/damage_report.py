@@ -41,6 +41,11 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
             "use another backup for them"
         )
         log.warning("gaps", message, gaps=len(uncovered.ranges))
+    warn_of_filter(request, plan)
+
+
+def warn_of_filter(request: RestoreRequest, plan: RestorePlan) -> None:
+    """Warn that the backup has only some tables, unless the restore selects tables itself."""
     if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
         newest = plan.chain[-1]
         log.warning(

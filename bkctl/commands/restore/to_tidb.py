@@ -101,6 +101,7 @@ def into_tidb(
             result = restore_tables(tables, lambda text: log.warning("cluster", text), line.show)
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
+    damage_report.warn_of_filter(what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     record_restore_result(document, result.plan, result.findings)

@@ -7,6 +7,7 @@ from bisect import bisect_right
 from collections.abc import Collection
 
 from bkctl.errors import UsageError
+from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.damaged_tables import (
@@ -53,7 +54,11 @@ class BackedUpTables:
             )
         self._schemas = SchemaReader(ChainReader(plan.schemas, what.cipher).pairs)
         wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
-        self.chosen = choose_tables(self._schemas, newest, wanted, renames, self.reader.end_ts)
+        # Without a filter of its own, a restore has the tables that the backup's filter selected.
+        excluded = NO_KEYS if what.tables else self.reader.coverage.excluded
+        self.chosen = choose_tables(
+            self._schemas, newest, wanted, renames, self.reader.end_ts, excluded
+        )
         self._usable = [each for each in self.chosen if not each.refusal]
         self.notes = {each.new_name: list(each.notes) for each in self.chosen}
         self.problems: list[str] = []

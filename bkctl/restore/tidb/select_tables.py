@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.read.table_key_ranges import tables_at_end
+from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (
@@ -61,18 +62,25 @@ class ChosenTable(Struct, frozen=True):
 
 
 def choose_tables(
-    schemas: SchemaReader, newest: BackupDir, wanted: TableFilter, renames: Renames, end_ts: int
+    schemas: SchemaReader,
+    newest: BackupDir,
+    wanted: TableFilter,
+    renames: Renames,
+    end_ts: int,
+    excluded: KeySet,
 ) -> tuple[ChosenTable, ...]:
     """Return the backup's tables that the filter `wanted` selects, with their new names.
 
-    Tables are matched by the names that they had at the backup timestamp `end_ts`.
+    Tables are matched by the names that they had at the backup timestamp `end_ts`. Those among the
+    `excluded` keys are skipped.
 
     Raise UsageError if no table matches, if a system table is not renamed, or if a rule in
     `renames` matches nothing. Raise CorruptionError if the schemas cannot be read.
     """
     read_document: Callable[[TableInfo], Document]
     if schemas.databases:
-        found, read_document = list(schemas.matching(wanted)), schemas.table_info_with_counters
+        found = [each for each in schemas.matching(wanted) if not is_excluded(each, excluded)]
+        read_document = schemas.table_info_with_counters
         schemas.read_counters(found)
     else:  # Backups taken by br have the counters in their schemas.
         found, read_document = (

@@ -176,6 +176,20 @@ def test_a_database_is_restored_with_its_partitions(made: Made, tmp_path: Path) 
             ]
 
 
+def test_a_filtered_backup_restores_its_own_tables(made: Made, tmp_path: Path) -> None:
+    store = ("--db", made.repository.parent / "store", "--region-map", "store")
+    only = made._replace(repository=tmp_path / "only")
+    with inline():
+        taken = bkctl("backup", *store, "--storage", only.repository, "--filter", "shop.by_id")
+    assert taken.code == 0, taken.stderr
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        refused = restore(only, cluster, sql, "--filter", "shop.*")
+        assert (refused.code, "shop.orders is not completely" in refused.stderr) == (2, True)
+        done = restore(only, cluster, sql)
+        assert (done.code, tidb.tables.keys()) == (0, {("shop", "by_id")}), done.stderr
+        assert "has only tables that fit 'shop.by_id'" in done.stderr
+
+
 def test_existing_tables_are_refused_before_anything_is_created(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, tidb, sql):
         tidb.tables["Shop", "Orders"] = {}
