@@ -21,7 +21,9 @@ from bkctl.storage.local import LocalReader
 from tests.source.dask.stores import figures
 from tests.storage.clouds import url_of
 from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import copy_real
 from tests.support.console import bkctl
+from tests.support.oracles import require_shared
 from tests.support.soak import IS_SOAK
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import index, number, row_key, row_v2
@@ -128,7 +130,8 @@ def place_of(document):
 
 
 def rows_in(folder):
-    return sorted(row for file in folder.glob("*.csv") for row in file.read_text().splitlines()[1:])
+    texts = (file.read_bytes() for file in folder.glob("*.csv"))
+    return sorted(row for text in texts for row in text.splitlines()[1:])
 
 
 def damaged_copy(made, tmp_path):
@@ -215,6 +218,20 @@ def test_a_corrupt_file_fails_an_export_alike(made, on_hosts, tmp_path):
     remote = on_hosts(*export, "--to", tmp_path / "remote")
     assert (remote.code, remote.document["hosts"]) == (5, HOSTS)
     assert outcome(remote) == outcome(bkctl(*export, "--to", tmp_path / "local", "--json"))
+
+
+@soak
+def test_an_encrypted_backup_of_br_is_read_at_its_own_url(on_hosts, tmp_path):
+    source = "--storage", copy_real(tmp_path / "br", "br85/encrypted") / "encrypted"
+    key_file = require_shared() / "br85/key.hex"
+    source += "--crypter.method", "aes256-ctr", "--crypter.key-file", key_file
+    verified = on_hosts("verify", *source, "--level", "rows", "--no-against")
+    exported = on_hosts("export", *source, "--to", tmp_path / "remote")
+    assert place_of(verified.document) == place_of(exported.document) == ON_HOSTS
+    assert outcome(verified) == outcome(bkctl("verify", *source, "--level", "rows", "--json"))
+    local = bkctl("export", *source, "--to", tmp_path / "local", "--json")
+    assert outcome(exported) == outcome(local)
+    assert rows_in(tmp_path / "remote") == rows_in(tmp_path / "local") != []
 
 
 @soak
