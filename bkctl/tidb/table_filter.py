@@ -24,7 +24,8 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 
 _MAX_FILE_BYTES = 1 << 20
-_MAX_RECORDED_CHARACTERS = 8 << 10
+# A listing of the repository holds the recorded rules of every backup in memory.
+_MAX_RECORDED_CHARACTERS = 1 << 10
 _HASH_COMMENT = "# sha256:"
 _REGEX = re.compile(r"/((?:\\.|[^/])+)/")
 _QUOTED = {quote: re.compile(f"{quote}((?:{quote}{quote}|[^{quote}])+){quote}") for quote in '"`'}

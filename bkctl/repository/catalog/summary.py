@@ -276,7 +276,8 @@ class BackupSummary(Struct, frozen=True):
         )
         windows = {window for window in (claim.window, facts.window) if window is not None}
         keys = sum(len(window.start_key) + len(window.end_key) for window in windows)
-        return max(0, sum(map(len, texts)) + keys - _USUAL_TEXTS)
+        pointers = 8 * len(facts.filter_rules)
+        return max(0, sum(map(len, texts)) + keys + pointers - _USUAL_TEXTS)
 
     @property
     def claimed_by(self) -> str:
