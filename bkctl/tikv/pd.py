@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import Struct
@@ -42,6 +43,15 @@ class _Answer(Protocol):
 
 
 _A = TypeVar("_A", bound=_Answer)
+
+
+class Scattering(Enum):
+    """The state of a Region's scatter operator. There is none if PD refused it or saw no need."""
+
+    NONE = auto()
+    RUNNING = auto()
+    DONE = auto()
+    FAILED = auto()
 
 
 class StoreInfo(Struct, frozen=True):
@@ -241,11 +251,12 @@ class PdClient:
         for found in answer.regions:
             yield read_region(found.region, found.leader)
 
-    def scatter(self, region_ids: Iterable[int], group: str) -> None:
+    def scatter(self, region_ids: Iterable[int], group: str) -> bool:
         """Ask PD to scatter Regions, so that the Regions of `group` are spread evenly over the
         stores.
 
-        This does not wait for the Regions to move. Use `is_moving` to check the progress.
+        Return whether PD accepted all of them. It refuses those that it does not know yet, or that
+        have no leader. This does not wait for the Regions to move; see `scattering_of`.
         """
         request = pdpb_pb2.ScatterRegionRequest(
             header=self._header(),
@@ -254,19 +265,19 @@ class PdClient:
             retry_limit=3,
             skip_store_limit=True,
         )
-        self._ask(lambda pd, timeout: pd.ScatterRegion(request, timeout=timeout))
+        answer = self._ask(lambda pd, timeout: pd.ScatterRegion(request, timeout=timeout))
+        return answer.finished_percentage >= 100
 
-    def is_moving(self, region_id: int) -> bool:
-        """Return whether PD is still moving a Region that it was asked to scatter."""
+    def scattering_of(self, region_id: int) -> Scattering:
+        """Return how far PD has got with a Region that it was asked to scatter."""
         request = pdpb_pb2.GetOperatorRequest(header=self._header(), region_id=region_id)
         answer = self._ask(
             lambda pd, timeout: pd.GetOperator(request, timeout=timeout), return_errors=True
         )
-        return (
-            not answer.header.HasField("error")
-            and answer.desc.startswith(b"scatter-region")
-            and answer.status == pdpb_pb2.RUNNING
-        )
+        if answer.header.HasField("error") or not answer.desc.startswith(b"scatter-region"):
+            return Scattering.NONE
+        states = {pdpb_pb2.RUNNING: Scattering.RUNNING, pdpb_pb2.SUCCESS: Scattering.DONE}
+        return states.get(answer.status, Scattering.FAILED)
 
     def gc_safe_point(self) -> int:
         """Return the GC safe point: versions older than this timestamp may have been removed."""

@@ -8,6 +8,7 @@ from functools import partial
 
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.tikv.pd import PdClient, Scattering
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import DEADLINE_SECONDS, StoreClient
 
@@ -15,6 +16,7 @@ _AT_ONCE = 64
 _MOVING_SECONDS = 180.0
 _LOOK_SECONDS = 0.2
 _SCATTERED_PER_STORE = 64
+_SCATTER_ROUNDS = 4
 _THREADS = 16
 
 
@@ -28,8 +30,11 @@ def split_and_scatter(
     """
     if not keys:
         return
-    step = keys_per_scattered_region(len(keys), len(stores.pd.stores()))
-    _scatter_regions(stores, split_regions(stores, keys[::step]), warn)
+    count = sum(not store.is_tiflash for store in stores.pd.stores())
+    step = keys_per_scattered_region(len(keys), count)
+    region_ids = split_regions(stores, keys[::step])
+    if count > 1:
+        _scatter_regions(stores.pd, region_ids, warn)
     # An upload to a replica that has moved would be wasted.
     stores.forget_regions()
     if step > 1:
@@ -73,33 +78,45 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
     return list(region_ids)
 
 
-def _scatter_regions(
-    stores: StoreClient, region_ids: Sequence[int], warn: Callable[[str], None]
-) -> None:
-    """Ask PD to spread Regions evenly over the stores, and wait for them to move.
+def _scatter_regions(pd: PdClient, region_ids: Sequence[int], warn: Callable[[str], None]) -> None:
+    """Have PD spread Regions evenly over the stores, and ask again for those that it refuses.
 
-    The wait ends when no Region has arrived for `_MOVING_SECONDS`. That or a failure is only
-    reported to `warn`, because data can be ingested without this step.
+    A failure is only reported to `warn`, because data can be ingested without this step.
     """
-    pd = stores.pd
+    left = region_ids
     try:
-        for first in range(0, len(region_ids), _AT_ONCE):
-            pd.scatter(region_ids[first : first + _AT_ONCE], f"bkctl-{region_ids[0]}")
-        end = time.monotonic() + _MOVING_SECONDS
-        moving = list(region_ids)
-        while left := [region_id for region_id in moving if pd.is_moving(region_id)]:
-            if len(left) < len(moving):
-                end = time.monotonic() + _MOVING_SECONDS
-            moving = left
-            if time.monotonic() > end:
-                warn(
-                    f"PD is still scattering {len(moving)} Regions; the restore continues "
-                    "without waiting"
-                )
+        for _ in range(_SCATTER_ROUNDS):
+            if not left or not (left := _scatter_once(pd, left, f"bkctl-{region_ids[0]}")):
                 return
             pd.wait(_LOOK_SECONDS)
+        problem = f"PD did not move {len(left):,} of {len(region_ids):,}"
     except ClusterError as e:
-        warn(
-            f"cannot scatter the Regions evenly over the stores: {e}. The restore continues, and "
-            "PD balances them later"
-        )
+        problem = str(e)
+    warn(
+        f"cannot scatter the Regions evenly over the stores: {problem}. The restore continues, and "
+        "PD balances them later"
+    )
+
+
+def _scatter_once(pd: PdClient, region_ids: Sequence[int], group: str) -> list[int]:
+    """Scatter Regions, wait for them to move, and return those that may not have been scattered.
+
+    Raise ClusterError if a Region takes longer than `_MOVING_SECONDS`.
+    """
+    doubtful: set[int] = set()
+    for first in range(0, len(region_ids), _AT_ONCE):
+        batch = region_ids[first : first + _AT_ONCE]
+        # Only recent versions of PD say which Regions they have refused.
+        doubtful.update(() if pd.scatter(batch, group) else batch)
+    left = []
+    for region_id in region_ids:
+        end = time.monotonic() + _MOVING_SECONDS
+        while (state := pd.scattering_of(region_id)) is Scattering.RUNNING:
+            if time.monotonic() > end:
+                raise ClusterError(
+                    f"region {region_id} is still moving after {_MOVING_SECONDS:.0f} s"
+                )
+            pd.wait(_LOOK_SECONDS)
+        if state is Scattering.FAILED or (state is Scattering.NONE and region_id in doubtful):
+            left.append(region_id)
+    return left

@@ -24,3 +24,23 @@ def test_a_few_regions_are_scattered_and_then_split_in_place(tmp_path, monkeypat
         assert len(Counter(region.peers[0].store_id for region in regions)) > 1
         # A stale entry would send a file to a store that no longer has the Region.
         assert [stores.region_of(key).peers for key in keys] == [each.peers for each in regions[1:]]
+
+
+def test_regions_that_pd_refuses_are_scattered_later(tmp_path, monkeypatch):
+    keys, warnings, asked = [b"k%d" % number for number in range(9)], [], []
+    monkeypatch.setattr(splitting, "_LOOK_SECONDS", 0)
+    with Cluster(tmp_path, stores=2, replicas=1) as cluster, PdClient(cluster.pd_address) as pd:
+        scatter = pd.scatter
+
+        def accept_four(region_ids, group):
+            asked.append(len(region_ids))
+            return scatter(region_ids[:4], group) and len(region_ids) <= 4
+
+        monkeypatch.setattr(pd, "scatter", accept_four)
+        splitting.split_and_scatter(StoreClient(pd), keys, warnings.append)
+        assert (asked, warnings) == ([10, 6, 2], [])
+        assert sorted(cluster.placement.scattered) == sorted(e.id for e in pd.scan_regions(b""))
+
+        monkeypatch.setattr(pd, "scatter", lambda region_ids, group: False)
+        splitting.split_and_scatter(StoreClient(pd), [b"x", b"y"], warnings.append)
+        assert ["PD did not move 2 of 3" in each for each in warnings] == [True]
