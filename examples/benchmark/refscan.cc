@@ -241,7 +241,11 @@ Store OpenStore(string path) {
       {"default", options}, {"lock", options}, {"write", options}};
   std::vector<rocksdb::ColumnFamilyHandle*> handles;
   rocksdb::DB* db;
-  Check(rocksdb::DB::OpenForReadOnly(rocksdb::DBOptions(), path, families, &handles, &db), path);
+  // TiKV 8.5 lists its WAL files in the MANIFEST. Without this option, RocksDB 7.8 tries to remove
+  // that list, and aborts because the database is read-only.
+  rocksdb::DBOptions db_options;
+  db_options.track_and_verify_wals_in_manifest = true;
+  Check(rocksdb::DB::OpenForReadOnly(db_options, path, families, &handles, &db), path);
   return {db, handles[0], handles[1], handles[2]};
 }
 
