@@ -5,8 +5,10 @@ This is faster, because every batch of records needs about the same amount of me
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
+from collections.abc import Iterator
 
 from bkctl.process.shortage import is_memory_limited
 
@@ -18,6 +20,8 @@ _ONE_HEAP = (-8, 1)
 _SEPARATE = (-3, 256 << 10)
 # The memory that all but tiny backups use, in chunks small enough to come from the heap.
 _PIECES, _PIECE = 4, 8 << 20
+# glibc adapts its thresholds only to blocks of less than 32 MiB.
+_LARGEST_REUSED = 31 << 20
 
 
 def keep_memory() -> None:
@@ -32,6 +36,25 @@ def keep_memory() -> None:
         # Do not spend a limited address space on memory that may never be used.
         if hasattr(mmap, "MADV_HUGEPAGE") and not is_memory_limited():
             _ask_for_huge_pages(library)
+
+
+@contextlib.contextmanager
+def reusing_large_blocks() -> Iterator[None]:
+    """Have glibc reuse freed blocks of many MiB during the block, and return them at its end.
+
+    Unlike `keep_memory`, this suits a process that goes on to do other work.
+    """
+    library = ctypes.CDLL(None)
+    if not hasattr(library, "malloc_trim"):
+        yield
+        return
+    # glibc keeps twice as much free memory as the largest mapped block that was freed.
+    library.malloc.restype = ctypes.c_void_p
+    library.free(ctypes.c_void_p(library.malloc(ctypes.c_size_t(_LARGEST_REUSED))))
+    try:
+        yield
+    finally:
+        library.malloc_trim(ctypes.c_size_t(0))
 
 
 def limit_growth() -> None:

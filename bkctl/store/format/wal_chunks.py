@@ -22,7 +22,7 @@ from bkctl.store.format.record_chunks import (
 )
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE, MAX_SEQUENCE, located_batches
 
-CHUNK_SIZE = 512 * BLOCK_SIZE
+CHUNK_SIZE = 480 * BLOCK_SIZE
 """Large enough that many batches share the steps of `wal_writes`, but reused by the allocator."""
 
 

@@ -138,9 +138,11 @@ def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
     for start, end in zip(pos.tolist(), ends.tolist(), strict=True):
         if not _walk(data, start, end, rest):
             return None
-    offsets = np.concatenate((*found, np.array(rest, np.int64)))
+    # Narrow numbers are sorted twice as fast.
+    kind = np.int32 if len(data) < 1 << 31 else np.int64
+    offsets = np.concatenate((*found, np.array(rest, np.int64)), dtype=kind)
     offsets.sort()
-    return offsets
+    return offsets.astype(np.int64)
 
 
 def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:

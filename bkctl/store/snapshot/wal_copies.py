@@ -7,11 +7,13 @@ files (`wal_filter`), and with Titan's blob indexes in the form that RocksDB acc
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from bkctl.codec.log import BrokenLogError, write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import temp_file_errors
+from bkctl.process.heap import reusing_large_blocks
 from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
@@ -93,13 +95,15 @@ class WalCopies:
         # A Raft log has one column family, and its reader needs the batches as they were written.
         filters = len(self._state.families) > 1 and sum(log.size for log in logs) >= _FILTERED_FROM
         found: list[WalSummary] = []
-        for log, file in zip(logs, files, strict=True):
-            progress = WalProgress()
-            if filters:
-                self._put(log, self._unflushed(log, file, progress, salvages=damage is not None))
-            else:
-                self._put(log, map(self._marked, valid_prefix(file, log.number, progress)))
-            found.append(progress.summary)
+        with reusing_large_blocks() if filters else nullcontext():
+            for log, file in zip(logs, files, strict=True):
+                progress = WalProgress()
+                if filters:
+                    batches = self._unflushed(log, file, progress, salvages=damage is not None)
+                    self._put(log, batches)
+                else:
+                    self._put(log, map(self._marked, valid_prefix(file, log.number, progress)))
+                found.append(progress.summary)
         self._check_fit()
         try:
             taken = check_logs(
