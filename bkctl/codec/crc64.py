@@ -33,6 +33,7 @@ _LONG = 1 << 15
 _CACHED = 256 << 10
 # Strings up to this length are read in windows of one size, which is a multiple of the step.
 _SHORT, _WINDOW_STEP = 256, 16
+_LONGEST_WINDOW = 1536
 
 
 def crc64(data: bytes) -> int:
@@ -153,15 +154,19 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
 
 
 def _windows(tails: ByteStrings) -> Iterable[tuple[I64 | slice, int, int | None]]:
-    """Group byte strings like `by_length`, but keep short ones together.
+    """Group byte strings like `by_length`, but keep short or similar ones together.
 
     One pass over the buffer in memory order is faster than one pass per group, even though it reads
     more bytes.
     """
     if tails.width is None and len(tails):
         longest = int(tails.lengths.max())
+        most = longest + -longest % _WINDOW_STEP
         if 0 < longest <= _SHORT:
-            return [(slice(None), 0, longest + -longest % _WINDOW_STEP)]
+            return [(slice(None), 0, most)]
+        least = int(tails.lengths.min()) // _WINDOW_STEP * _WINDOW_STEP
+        if 0 < most <= min(2 * least, _LONGEST_WINDOW):
+            return [(slice(None), least, most)]
     return by_length(tails)
 
 
@@ -177,11 +182,17 @@ def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, mos
     # Leading zeros do not change this CRC, and it is linear. So clear the bytes before each
     # string, XOR the windows together, and compute only one CRC.
     total, step = 0, _CACHED // most
+    # The bytes that belong to every string need no mask. If they are many, they are read apart.
+    masked = most - least if least >= _SHORT or least == most else most
     for first in range(0, len(starts), step):
-        rows = gather(data, starts[first : first + step], most)
-        if least < most:
-            rows &= _suffix_masks(most, most - least).take(skipped[first : first + step], axis=0)
-        total ^= _linear(folded(np.bitwise_xor, rows).data)
+        some, xored = starts[first : first + step], b""
+        if masked:
+            rows = gather(data, some, masked)
+            rows &= _suffix_masks(masked, most - least).take(skipped[first : first + step], axis=0)
+            xored = folded(np.bitwise_xor, rows).tobytes()
+        if masked < most:
+            xored += folded(np.bitwise_xor, gather(data, some + masked, most - masked)).tobytes()
+        total ^= _linear(xored)
     return total
 
 

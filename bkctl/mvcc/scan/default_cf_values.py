@@ -16,7 +16,7 @@ from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.entry_batch import EntrySegment
-from bkctl.mvcc.format.keys import attach_raw_key
+from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
@@ -186,9 +186,15 @@ def _count_upto(keys: ByteStrings, bound: bytes) -> int:
 def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
     """Return the positions of `wanted` in `keys`, both sorted; raise CorruptionError if missing."""
     count = len(wanted)
-    if wanted.equals(keys.slice(0, count)):
+    if len(keys) >= count and wanted[count - 1] == keys[count - 1]:
         # Usually the keys match one to one.
-        return np.arange(count)
+        if wanted.equals(keys.slice(0, count)):
+            return np.arange(count)
+    elif keys.common is not None:
+        # Otherwise, it is often the newest value of each user key that is wanted.
+        index = np.flatnonzero(keys.trimmed(0, TS_SIZE).differs_from_previous(None))[:count]
+        if wanted[count - 1] == keys[int(index[-1])] and wanted.equals(keys.take(index)):
+            return index
     index, is_found = search(keys, wanted)
     if not is_found.all():
         raise _missing(wanted[int(is_found.argmin())])

@@ -42,6 +42,8 @@ SEEK_CHUNK = 64 << 10
 # Each batch costs 1 to 2 ms regardless of its size, and each record a few hundred bytes.
 _MAX_CHUNK = 4 << 20
 _MAX_RECORDS = 32_000
+# Merging doubles that cost, which only matters if the records are smaller than this.
+_SMALL_RECORD = 256
 # The maximum number of turns per run in a batch; alternating per block is up to 4% slower.
 _STEPS = 6
 _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
@@ -85,6 +87,8 @@ class MergedScan:
         ]
         # The record size, and so the number of records, is unknown before the first batch.
         self._wanted = min(first * len(self._cursors), SCAN_CHUNK, _MAX_CHUNK)
+        # The factor by which the limits of the next batch are raised.
+        self._scale = 1
         # Decoded records that must wait for other runs, and the last position returned.
         self._held_back: Columns | None = None
         self._passed: Position | None = None
@@ -118,15 +122,17 @@ class MergedScan:
         """
         self._read()
         before = sum(cursor.taken for cursor in self._cursors)
-        most = _MAX_RECORDS * 3 // 2
+        most = self._scale * _MAX_RECORDS * 3 // 2
         in_order, mixed = decoded(self._cursors, self._suffixes, self._held_back, most)
         size = sum(cursor.taken for cursor in self._cursors) - before
         count = sum(map(len, (*in_order, *mixed)))
         # If most records are filtered out, there is room to read more blocks.
         is_sparse = self._suffixes is not None and count < _MAX_RECORDS // 2
-        self._wanted = min(4 * self._wanted, _MAX_CHUNK * (2 if is_sparse else 1))
+        is_merged = len(in_order) > 1 or bool(mixed)
+        self._scale = 2 if is_merged and size < _SMALL_RECORD * count else 1
+        self._wanted = min(4 * self._wanted, _MAX_CHUNK * (2 if is_sparse else self._scale))
         if count:
-            self._wanted = min(self._wanted, size * _MAX_RECORDS // count)
+            self._wanted = min(self._wanted, size * self._scale * _MAX_RECORDS // count)
         self._cursors = [cursor for cursor in self._cursors if cursor.goes_on]
         if self._held_back is not None:
             (mixed or in_order).append(self._held_back)

@@ -47,6 +47,14 @@ def test_batch_checksum_equals_the_xor_of_record_checksums(most, count):
     assert xored_crcs(words, ByteStrings.of(heads).lengths, ByteStrings.of(tails)) == expected
 
 
+@pytest.mark.parametrize(("least", "most"), [(200, 300), (256, 256), (330, 355), (770, 1536)])
+def test_long_values_of_similar_lengths_are_checksummed_together(least: int, most: int) -> None:
+    random = Random(least)
+    tails = [random.randbytes(random.randint(least, most)) for _ in range(1001)]
+    heads, lengths = np.zeros((len(tails), 1), np.uint64), np.zeros(len(tails), np.int64)
+    assert xored_crcs(heads, lengths, ByteStrings.of(tails)) == reduce(xor, map(crc64, tails))
+
+
 def test_one_long_key_does_not_pad_all_keys_to_its_length():
     keys = [encode(b"k%d" % number) for number in range(5000)] + [encode(bytes(20_000))]
     columns, singly = Accounting(), Accounting()

@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.sorted_strings import common_with_previous
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import default_cf_values as long_values
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
@@ -57,6 +60,17 @@ def test_time_range_scans_are_exact(
     if store == "mvcc-long":
         assert all(answers)
         assert answers or few
+
+
+@pytest.mark.parametrize("rows", [(0, 1, 2), (0, 2, 3, 6), (0, 2, 4, 6), (0, 3, 6), (1, 2), (6,)])
+def test_wanted_values_are_found_among_other_versions(rows: tuple[int, ...]) -> None:
+    versions = [(b"a", 2), (b"a", 1), (b"b", 1), (b"c", 3), (b"c", 2), (b"c", 1), (b"d", 1)]
+    keys = ByteStrings.of([versioned_key(*each) for each in versions])
+    keys.common = common_with_previous(keys, keys.padded())
+    wanted = [keys[row] for row in rows]
+    assert tuple(long_values._find(ByteStrings.of(wanted), keys)) == rows
+    with pytest.raises(CorruptionError, match="missing from the default column family"):
+        long_values._find(ByteStrings.of([versioned_key(b"a", 3), *wanted[1:]]), keys)
 
 
 def changed_here_and_there() -> History:

@@ -176,9 +176,9 @@ def test_an_unsorted_run_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    ("bound", "most", "first"), [("_MAX_CHUNK", 100_000, 1 << 20), ("_MAX_RECORDS", 850, 1000)]
+    ("bound", "most", "first"), [("_MAX_CHUNK", 50_000, 1 << 20), ("_MAX_RECORDS", 425, 1000)]
 )
-def test_a_batch_has_the_requested_size(
+def test_a_merged_batch_of_small_records_has_twice_the_usual_size(
     bound, most, first, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(1)
@@ -206,7 +206,8 @@ def test_a_batch_stays_bounded_when_records_become_small(runs, tmp_path, monkeyp
         blocks = cut(made[number::runs], 20, rng)
         for first in range(0, len(blocks), 25):
             tables.add(1 + number, blocks[first : first + 25], rng)
-    monkeypatch.setattr(merge, "_MAX_RECORDS", 200)
+    # The limit is doubled where runs are merged.
+    monkeypatch.setattr(merge, "_MAX_RECORDS", 200 if runs == 1 else 100)
     scan, counts, keys = MergedScan(tables, "write", b"", END, 10_000), [], []
     while (read := scan.take()) is not None:
         counts.append(len(read[0]))
