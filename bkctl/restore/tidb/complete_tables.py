@@ -81,11 +81,7 @@ class TableCompleter:
                     raise
         for index in rebuild.indexes:
             own = present.get(index.name.folded)
-            if (
-                own is not None
-                and own.id > record.last_index_id
-                and own.is_unique == index.is_unique
-            ):
+            if own is not None and own.id > record.last_index_id and _is_like(own, index):
                 if index.is_primary:  # Dropping its stand-in is the last step.
                     self._run(cleanup)
                     cleanup = []
@@ -128,11 +124,13 @@ class TableCompleter:
         if index.is_primary:
             drop = f"ALTER TABLE {final} DROP INDEX {quoted(own.text)}"
             statements = [repair.add_index(table, final, index), drop]
-        self._tables.notes[each.new_name].append(
+        note = (
             f"index {index.name.text!a} is not unique, because rows conflict; list them with: "
             f"{repair.duplicates_query(table, final, index)}; remove the outdated ones, and run: "
             f"{'; '.join(statements)}"
         )
+        if note not in self._tables.notes[each.new_name]:
+            self._tables.notes[each.new_name].append(note)
 
     def problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
         """Count a table's `rows`, and run ADMIN CHECK TABLE unless the table `is_checked`.

@@ -91,6 +91,9 @@ class Inspector:
             return "was altered"
         if self._has_commits(each, self._loaded_rows(each, record, found), record.ts):
             return "was written to"
+        if record.rebuilt:
+            # The digest leaves these indexes out, so they are examined and checked again.
+            record.stage = min(record.stage, Stage.LOADED)
         return None
 
     def _is_unchanged(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:

@@ -13,6 +13,7 @@ import pytest
 from bkctl.errors import ClusterError
 from bkctl.tikv.importing import Importer
 from tests.restore.tidb.test_run import Made
+from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import Rows, SqlProblem, SqlServer
@@ -254,6 +255,36 @@ def test_a_changed_temporary_table_is_loaded_again(
     assert f"{name[1]} was {change}" in done.stderr
     assert_orders(site, done, expected)
     assert done.document["bytes_taken_up"] == 0
+
+
+def test_a_built_index_that_someone_dropped_is_built_again(site: Site, expected: Expected) -> None:
+    site.interrupt(lambda each: each.startswith("SELECT MAX("), "--filter", "shop.by_id")
+    (name,) = site.tidb.tables
+    site.tidb.alter(name, index_info=None)
+    assert site.restore("--filter", "shop.by_id", "--resume").code == 0
+    assert site.tables() == {("shop", "by_id"): expected[0]["shop", "by_id"]}
+
+
+def test_a_point_in_time_is_resumed_only_with_the_same_changes(
+    site: Site, made: Made, tmp_path: Path
+) -> None:
+    end_ts = site.restore(*ORDERS, "--dry-run").document["end_ts"]
+    key = row_key(made.models[0]["id"], number(1))
+
+    def with_log(value: bytes) -> tuple[object, ...]:
+        writer = LogWriter(tmp_path / value.decode(), end_ts)
+        writer.put(key, row_v2({2: value}), end_ts + 1, end_ts + 2)
+        return *ORDERS, "--log", writer.finish(end_ts + 9), "--at", end_ts + 5
+
+    logged = with_log(b"logged")
+    failed = site.interrupt(lambda each: "COUNT(*)" in each, *logged)
+    assert f"--name all --at {end_ts + 5}" in failed.stderr
+    refused = site.restore(*with_log(b"other"), "--resume")
+    assert (refused.code, "read other files" in refused.stderr) == (2, True)
+    done = site.restore(*logged, "--resume")
+    assert done.document["bytes_taken_up"] == done.document["tables"][0]["bytes"]
+    new_key = row_key(site.tidb.tables["shop", "orders"]["id"], number(1))
+    assert site.cluster.contents()[new_key] == row_v2({2: b"logged"})
 
 
 def test_another_selection_is_refused_and_the_unfinished_one_named(
