@@ -11,10 +11,12 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
+from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
-from bkctl.restore.tidb.progress import TableProgress
+from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Index, Name, Table
@@ -26,7 +28,7 @@ _INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a sy
 
 
 def changing_indexes(table: Table, record: TableProgress) -> set[str]:
-    """Return the lower-case names of the indexes that `rebuild_indexes` may add or drop."""
+    """Return the lower-case names of the indexes that completing a table may add or drop."""
     names = {index.name.folded for index in _plan(table, "", record).indexes}
     return names | {repair.free_index_name(table), _WEAK_PRIMARY} if names else names
 
@@ -46,13 +48,32 @@ def _is_like(built: Index, index: Index) -> bool:
 class TableCompleter:
     """Runs the statements that complete loaded tables, under their temporary names.
 
-    Its methods raise StatementRejectedError if TiDB rejects a statement. `check_seconds` is the
-    time spent in ADMIN CHECK TABLE.
+    `check_seconds` is the time spent in ADMIN CHECK TABLE. `counters` has the definitions of the
+    completed tables with the counter values that they must have.
     """
 
-    def __init__(self, sql: SqlClient, tables: NewTables) -> None:
-        self._sql, self._tables = sql, tables
+    def __init__(self, sql: SqlClient, tables: NewTables, checkpoint: Checkpoint[Progress]) -> None:
+        self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self.check_seconds = 0.0
+        self.counters: dict[TableName, Table] = {}
+
+    def complete(
+        self, each: ChosenTable, record: TableProgress, found: Table, has_doubted_counters: bool
+    ) -> str:
+        """Complete the table whose current definition is `found`. Return its problem, or ""."""
+        is_checked = record.stage >= Stage.CHECKED
+        try:
+            if not is_checked:
+                record.is_exact = self._rebuild_indexes(each, record, found)
+            if problem := self._problem_with(each, record.rows, is_checked=is_checked):
+                return problem
+            with self._checkpoint.changing():
+                record.stage, record.notes = Stage.CHECKED, tuple(self._tables.notes[each.new_name])
+            if not each.table.temp_table_type:
+                self._raise_counters(each, found, doubted=has_doubted_counters)
+        except StatementRejectedError as e:
+            return f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
+        return ""
 
     def _name(self, each: ChosenTable) -> str:
         return quoted(*self._tables.temporary_name(each))
@@ -61,7 +82,7 @@ class TableCompleter:
         for statement in statements:
             self._sql.rows(statement)
 
-    def rebuild_indexes(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
+    def _rebuild_indexes(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
         """Build the indexes that were not loaded; return whether all are as they were.
 
         `found` is the table's current definition. A unique index that the rows violate becomes an
@@ -132,7 +153,7 @@ class TableCompleter:
         if note not in self._tables.notes[each.new_name]:
             self._tables.notes[each.new_name].append(note)
 
-    def problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
+    def _problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
         """Count a table's `rows`, and run ADMIN CHECK TABLE unless the table `is_checked`.
 
         Return a description of the problem, or an empty string if the table passes.
@@ -170,14 +191,13 @@ class TableCompleter:
             finally:
                 self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
 
-    def raise_counters(self, each: ChosenTable, found: Table, *, doubted: bool) -> Table:
-        """Raise a table's ID counters, and return its definition with the required values.
+    def _raise_counters(self, each: ChosenTable, found: Table, *, doubted: bool) -> None:
+        """Raise a table's ID counters, and note the required values in `counters`.
 
         If the backup's counters are `doubted`, all are raised above the IDs in the rows.
         """
         name = self._name(each)
-        wanted = with_ids_in_use(self._sql, name, each.table)
+        wanted = self.counters[each.new_name] = with_ids_in_use(self._sql, name, each.table)
         raise_counters(self._sql, name, wanted, found)
         if doubted:
             self._run(repair.raise_counter_statements(each.table, name))
-        return wanted

@@ -16,7 +16,7 @@ a resumed restore ingests again gets a second, equal version of its keys, which 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 
@@ -25,17 +25,15 @@ from msgspec.structs import replace
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
 from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.preflight import Reader, check_layout, choose_split_keys
+from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
-from bkctl.restore.tidb.complete_tables import TableCompleter, changing_indexes
+from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.create_tables import NewTables, folded
-from bkctl.restore.tidb.load import LAYOUT, Moving, TableLoader
+from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import (
@@ -47,24 +45,21 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb.read_tables import read_tables
+from bkctl.restore.tidb.recorded_load import UnloadedTable, load_remaining
 from bkctl.restore.tidb.resume import Inspector, adopt_objects
 from bkctl.restore.tidb.rewrite_pool import RewritePool
-from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses
-from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild
+from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
-from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.tidb.schema.table_info import Table
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.sql import StatementRejectedError
 from bkctl.tikv.tikv import StoreClient
-
-_DDL_POLL_SECONDS = 0.5
 
 Warn = Callable[[str], None]
 
@@ -135,7 +130,7 @@ class _TableRestore:
         self._use(self._checkpoint.state or self._new_progress())
         self._sizes: dict[TableName, TableSize] = {}
         self._problems: dict[TableName, str] = {}
-        self._parts: dict[TableName, dict[int, MovedPart]] = {}
+        self._unloaded: list[UnloadedTable] = []
         self._stale: list[ChosenTable] = []
         self._taken_up = 0
         self._check_seconds = 0.0
@@ -195,8 +190,8 @@ class _TableRestore:
         tables = self._tables
         names = [name for e in tables.remaining for name in (e.new_name, tables.temporary_name(e))]
         if not self._is_dry_run:
-            self._wait_for_jobs({folded(name) for name in names})
-        found = self._read_tables(names)
+            self._sql.wait_for_jobs({folded(name) for name in names}, self._warn)
+        found = read_tables(self._pd, names)
         adopt_objects(tables, self._records, found)
         tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
         if self._request.into.resume:
@@ -205,14 +200,6 @@ class _TableRestore:
             raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
         else:
             self._use(self._new_progress())
-
-    def _wait_for_jobs(self, names: set[TableName]) -> None:
-        announced = ""
-        while job := next(self._sql.running_jobs(names), ""):
-            if job != announced:
-                self._warn(Routine(f"waiting for TiDB to finish {job} of the earlier run"))
-                announced = job
-            self._pd.wait(_DDL_POLL_SECONDS)
 
     def _inspect(self, found: dict[TableName, Table]) -> None:
         """Keep the progress of the unchanged tables, and note the others for a new start."""
@@ -249,7 +236,10 @@ class _TableRestore:
         try:
             self._begin()
             created = self._create()
-            self._load(created, self._hosts or movers, advance)
+            into = replace(into, region_size=self._progress.region_size)
+            workers = self._hosts or movers
+            loader = TableLoader(into, self._plan, self._stores, workers, self._warn, advance)
+            load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             self._complete_tables(created)
             interrupts.settle()
             self._publish()
@@ -304,11 +294,11 @@ class _TableRestore:
                 elif each.table.sequence is not None:
                     self._records[each.new_name].id = created[each.new_name].id
             self._check_any_remains()
-            self._parts = {
-                each.new_name: self._source.loaded_parts(each, created[each.new_name])
-                for each in tables.with_rows
-                if self._records[each.new_name].stage < Stage.LOADED
-            }
+            for each in tables.with_rows:
+                record, table = self._records[each.new_name], created[each.new_name]
+                if record.stage < Stage.LOADED:
+                    parts = self._source.loaded_parts(each, table)
+                    self._unloaded.append(UnloadedTable(each, table, parts, record))
         except UsageError:
             if not self._request.into.resume:
                 tables.drop()
@@ -337,27 +327,11 @@ class _TableRestore:
             record.source = self._digests[each.new_name]
             record.definition, record.notes = definition_digest(created), tuple(notes)
 
-    def _read_tables(self, names: Iterable[TableName]) -> dict[TableName, Table]:
-        """Return the current definitions and counters of those of the tables that exist."""
-        wanted = {folded(name): name for name in names}
-        databases = {database for database, _ in wanted}
-        schemas = SchemaReader(Reader(LAYOUT, self._pd, self._pd.tso()).pairs)
-        found = {
-            wanted[name]: info
-            for info in schemas.all_tables(Needed(lambda each: each.name.lower() in databases))
-            if (name := folded((info.database.name, info.name))) in wanted
-        }
-        schemas.read_counters(found.values())
-        return {
-            name: read_model(schemas.table_info_with_counters(info), ".".join(name))
-            for name, info in found.items()
-        }
-
     def _read_created(self) -> dict[TableName, Table]:
         """Return the definitions of the unfinished tables and sequences, by their final names."""
         tables = self._tables
         names = {tables.temporary_name(e): e.new_name for e in tables.unpublished if tables.has(e)}
-        found = self._read_tables(names)
+        found = read_tables(self._pd, names)
         for name in names.keys() - found.keys():
             raise UsageError(
                 f"{self._request.sql} created {'.'.join(name)}, but the cluster at "
@@ -366,67 +340,16 @@ class _TableRestore:
             )
         return {names[name]: table for name, table in found.items()}
 
-    def _load(
-        self, created: dict[TableName, Table], workers: HostWork | RewritePool, advance: Advance
-    ) -> None:
-        """Ingest the slices that no earlier run has ingested."""
-        parts: list[Moving] = []
-        loading: dict[int, tuple[TableProgress, Slicing]] = {}
-        tables = [each for each in self._tables.with_rows if each.new_name in self._parts]
-        for each in tables:
-            table, record = created[each.new_name], self._records[each.new_name]
-            own = self._parts[each.new_name]
-            slicing = Slicing(own.values(), self._borders)
-            record.use_slicing(slicing.digest)
-            loading[table.id] = record, slicing
-            parts += (Moving(each, table, number, part) for number, part in own.items())
-
-        def is_loaded(moving: Moving, keys: KeyRange) -> bool:
-            record, slicing = loading[moving.made.id]
-            return slicing.number(keys.start_key) in record.slices
-
-        def on_loaded(job: Slice, made: SliceMade) -> None:
-            (record, slicing), now = loading[job.new.id], self._pd.tso()
-            with self._checkpoint.changing():
-                record.add_slice(slicing.number(job.source.keys.start_key), made, now)
-
-        into = replace(self._request.into, region_size=self._progress.region_size)
-        parts.sort(key=lambda moving: moving.part.new.prefix)
-        loader = TableLoader(into, self._plan, self._stores, workers, self._warn, advance)
-        loader.load(parts, on_loaded, is_loaded)
-        with self._checkpoint.changing():
-            for each in tables:
-                record = self._records[each.new_name]
-                changing = changing_indexes(each.table, record)
-                record.definition = definition_digest(created[each.new_name], changing)
-                record.stage = Stage.LOADED
-        self._checkpoint.flush()
-
     def _complete_tables(self, created: dict[TableName, Table]) -> None:
         """Have TiDB complete and check the loaded tables. Failures are recorded per table."""
-        completer = TableCompleter(self._sql, self._tables)
-        wanted: dict[TableName, Table] = {}
+        completer = TableCompleter(self._sql, self._tables, self._checkpoint)
         for each in self._tables.with_rows:
-            name, record = each.new_name, self._records[each.new_name]
-            is_checked = record.stage >= Stage.CHECKED
-            try:
-                if not is_checked:
-                    record.is_exact = completer.rebuild_indexes(each, record, created[name])
-                if problem := completer.problem_with(each, record.rows, is_checked=is_checked):
-                    self._problems[name] = problem
-                    continue
-                with self._checkpoint.changing():
-                    record.stage, record.notes = Stage.CHECKED, tuple(self._tables.notes[name])
-                if not each.table.temp_table_type:
-                    doubted = self._source.has_doubted_counters(each)
-                    wanted[name] = completer.raise_counters(each, created[name], doubted=doubted)
-            except StatementRejectedError as e:
-                self._problems[name] = (
-                    f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
-                )
+            name, doubted = each.new_name, self._source.has_doubted_counters(each)
+            if problem := completer.complete(each, self._records[name], created[name], doubted):
+                self._problems[name] = problem
         self._check_seconds = completer.check_seconds
         for name, found in self._read_created().items():
-            if low := list(find_low_counters(wanted.get(name, found), found)):
+            if low := list(find_low_counters(completer.counters.get(name, found), found)):
                 self._problems.setdefault(name, "; ".join(low))
 
     def _publish(self) -> None:

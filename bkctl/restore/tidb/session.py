@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
+from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 # TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
 # PD, TiKV or a Region is busy or cannot be reached.
 _PASSING = frozenset({1053, 1317, 8027, 8028, 8214, 9001, 9002, 9003, 9004, 9005, 9010, 9011})
+_POLL_SECONDS = 0.5
 _ENDED = ("synced", "cancelled", "rollback done")
 
 
@@ -30,11 +33,19 @@ class RestoreSession(SqlClient):
                 raise SqlError(str(e), e.code) from None
             raise
 
-    def running_jobs(self, tables: Collection[TableName]) -> Iterator[str]:
-        """Describe the unfinished DDL jobs that may concern `tables`, whose names are lower case.
+    def wait_for_jobs(self, tables: Collection[TableName], notify: Callable[[str], None]) -> None:
+        """Wait for the DDL jobs that may concern `tables`, whose names are in lower case.
 
         TiDB continues a job when its client is killed.
         """
+        announced = ""
+        while job := next(self._running_jobs(tables), ""):
+            if job != announced:
+                notify(Routine(f"waiting for TiDB to finish {job} of the earlier run"))
+                announced = job
+            time.sleep(_POLL_SECONDS)
+
+    def _running_jobs(self, tables: Collection[TableName]) -> Iterator[str]:
         databases = {database for database, _ in tables}
         for job, database, table, kind, *others in self.rows("ADMIN SHOW DDL JOBS 1"):
             name, state = (str(database).lower(), str(table).lower()), str(others[7])

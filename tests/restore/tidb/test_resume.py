@@ -338,7 +338,7 @@ def test_a_failed_check_and_a_running_ddl_job_are_resumed(site: Site, expected: 
 
     site.sql.answer = answer
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("bkctl.restore.tidb.run._DDL_POLL_SECONDS", 0)
+        patch.setattr("bkctl.restore.tidb.session._POLL_SECONDS", 0)
         done = site.restore(*ORDERS, "--resume")
     assert "waiting for TiDB to finish DDL job 7" in done.stderr
     assert_orders(site, done, expected)

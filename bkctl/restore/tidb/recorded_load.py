@@ -1,0 +1,59 @@
+"""Loads the slices that a restore's checkpoint does not list yet, and records each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.restore.cluster.checkpoint import Checkpoint
+from bkctl.restore.tidb.complete_tables import changing_indexes
+from bkctl.restore.tidb.load import Moving, TableLoader
+from bkctl.restore.tidb.progress import Progress, Slicing, Stage, TableProgress, definition_digest
+from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.rewrite.id_mapping import MovedPart
+from bkctl.tidb.schema.table_info import Table
+
+
+class UnloadedTable(Struct, frozen=True):
+    """A `created` table that is not completely loaded, with its `loaded_parts` and progress."""
+
+    chosen: ChosenTable
+    created: Table
+    parts: dict[int, MovedPart]
+    record: TableProgress
+
+
+def load_remaining(
+    loader: TableLoader,
+    tables: Sequence[UnloadedTable],
+    borders: Sequence[bytes],
+    checkpoint: Checkpoint[Progress],
+) -> None:
+    """Load the rest of `tables`, which `loader` slices at `borders`, and store them as LOADED."""
+    parts: list[Moving] = []
+    loading: dict[int, tuple[TableProgress, Slicing]] = {}
+    for each in tables:
+        slicing = Slicing(each.parts.values(), borders)
+        each.record.use_slicing(slicing.digest)
+        loading[each.created.id] = each.record, slicing
+        parts += (Moving(each.chosen, each.created, at, part) for at, part in each.parts.items())
+
+    def is_loaded(moving: Moving, keys: KeyRange) -> bool:
+        record, slicing = loading[moving.made.id]
+        return slicing.number(keys.start_key) in record.slices
+
+    def on_loaded(job: Slice, made: SliceMade) -> None:
+        (record, slicing), now = loading[job.new.id], loader.stores.pd.tso()
+        with checkpoint.changing():
+            record.add_slice(slicing.number(job.source.keys.start_key), made, now)
+
+    loader.load(sorted(parts, key=lambda moving: moving.part.new.prefix), on_loaded, is_loaded)
+    with checkpoint.changing():
+        for each in tables:
+            changing = changing_indexes(each.chosen.table, each.record)
+            each.record.definition = definition_digest(each.created, changing)
+            each.record.stage = Stage.LOADED
+    checkpoint.flush()
