@@ -18,6 +18,7 @@ from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import Rows, SqlProblem, SqlServer
 from tests.support.inline_execution import inline
+from tests.support.soak import some
 from tests.support.take_backup import backup
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import (
@@ -237,7 +238,7 @@ def test_a_load_is_resumed_after_each_file(
     assert outcome.document["tables"][0]["bytes"] == expected[1][0]["bytes"]
 
 
-@pytest.mark.parametrize("change", ["dropped", "truncated", "altered", "written to"])
+@pytest.mark.parametrize("change", some("altered", "written to", soak=("dropped", "truncated")))
 def test_a_changed_temporary_table_is_loaded_again(
     site: Site, expected: Expected, change: str
 ) -> None:
