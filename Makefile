@@ -74,14 +74,14 @@ $(BASELINE): examples/benchmark/refscan.cc
 bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --runs 5"
 	PYTHONDONTWRITEBYTECODE= PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
 
-# IMPORTED and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
+# TPCC and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
 bench-publish: $(STAMP) $(BASELINE)  ## measure docs/benchmark.json, on a quiet machine
 	PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench \
 		--output docs/benchmark.json --update \
-		--db "real tables, as imported=$(IMPORTED)" \
-		--db "real tables, compacted to LZ4=$(COMPACTED)" \
+		--db "TPC-C, as TiKV left it=$(TPCC)" \
+		--db "TPC-C, compacted to LZ4=$(COMPACTED)" \
 		--store own,shop,versions --rows 3000000 \
-		--measure incremental,restore,verify,export,scan $(BENCH)
+		--measure incremental $(BENCH)
 
 # EARLIER is the executable of the release to compare with. The store needs 15 GiB.
 bench-production: $(STAMP)  ## measure the production-shaped store for docs/benchmark.json
