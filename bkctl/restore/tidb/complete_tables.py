@@ -103,7 +103,8 @@ class TableCompleter:
         for index in rebuild.indexes:
             own = present.get(index.name.folded)
             if own is not None and own.id > record.last_index_id and _is_like(own, index):
-                if index.is_primary:  # Dropping its stand-in is the last step.
+                # A primary key's stand-in is dropped last. Any other is that of a later index.
+                if cleanup and index.is_primary and _is_like(present[stand_in], index):
                     self._run(cleanup)
                     cleanup = []
                 continue
