@@ -1,9 +1,7 @@
 """Records the progress of a restore into a cluster, so that `--resume` can continue it.
 
-    restore-DIGEST        the progress as one line of JSON, and that line's SHA-256
-    restore-DIGEST.lock   a repository lock, held while the restore runs
-
-The digest identifies the cluster and what is restored. Both objects are in a storage of the user's
+The object `restore-DIGEST` has the progress as one line of JSON, and that line's SHA-256. The
+digest identifies the cluster and what is restored. The object is in a storage of the user's
 choice, by default in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). Finished work is recorded as
 ranges of numbers, so the checkpoint stays small, and has no keys or credentials. It is replaced
 atomically from time to time: what a crash loses is done again.
@@ -22,16 +20,17 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice, takewhile
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
 from msgspec import Struct, field
 
-from bkctl.errors import RepositoryLockedError, StorageError, UsageError
+from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.repository.locking.lease import ADVICE
-from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
+from bkctl.repository.locking.lock import LockLostError, RepositoryLock, repository_lock
 from bkctl.restore.cluster.advice import selection_of
+from bkctl.restore.cluster.checkpoint_lock import checkpoint_lock
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import NotFoundError, Storage
@@ -93,7 +92,8 @@ class Checkpoint(Generic[_State]):
     """The stored progress of one restore. Threads may share it.
 
     `state` is what an earlier run has recorded, or what was passed to `begin`. It is None if there
-    is nothing to resume. Unless the checkpoint `is_kept`, nothing is stored.
+    is nothing to resume. Unless the checkpoint `is_kept`, nothing is stored. With `on_failure`, a
+    failure of the storage is passed to it instead of being raised.
     """
 
     def __init__(
@@ -101,28 +101,37 @@ class Checkpoint(Generic[_State]):
         storage: Storage,
         name: str,
         subject: Subject,
-        kind: type[_State],
         lock: RepositoryLock | None,
+        on_failure: Callable[[StorageError], None] | None = None,
     ) -> None:
         self._storage, self._name, self._subject, self._lock = storage, name, subject, lock
+        self._on_failure = on_failure
         self._pause = _LOCAL_SECONDS if storage.url.startswith("local:") else _CLOUD_SECONDS
         self._threads = threading.RLock()
         self._next_save = 0.0
         self._is_changed = False
         self.is_kept = not storage.discards
         self.state: _State | None = None
-        with suppress(NotFoundError):
-            if content := storage.read(name, _MAX_BYTES):
-                self.state = self._parse(content, kind)
 
-    def _parse(self, content: bytes, kind: type[_State]) -> _State:
+    def read(self, kind: type[_State]) -> bool:
+        """Set `state` to the stored one, if any. Return False if that cannot be parsed."""
+        content = b""
+        with self._storing(), suppress(NotFoundError):
+            content = self._storage.read(self._name, _MAX_BYTES)
         try:
-            return msgspec.json.decode(_unpack(content).state, type=kind)
+            self.state = msgspec.json.decode(_unpack(content).state, type=kind) if content else None
         except (msgspec.MsgspecError, ValueError):
-            raise UsageError(
-                f"{self._storage.url}: cannot read the restore checkpoint {self._name}: it is "
-                "corrupt, or from a newer bkctl. Delete it, and restore without --resume"
-            ) from None
+            return False
+        return True
+
+    @contextmanager
+    def _storing(self) -> Iterator[None]:
+        try:
+            yield
+        except StorageError as e:
+            if self._on_failure is None or isinstance(e, LockLostError):
+                raise
+            self._on_failure(e)
 
     def begin(self, state: _State) -> None:
         """Store `state` in place of any earlier one, before the cluster is changed."""
@@ -147,8 +156,9 @@ class Checkpoint(Generic[_State]):
         assert self._lock is not None
         with self._threads:
             started_at = time.monotonic()
-            self._lock.check()
-            self._storage.write(self._name, _pack(self._subject, self.state))
+            with self._storing():
+                self._lock.check()
+                self._storage.write(self._name, _pack(self._subject, self.state))
             now = time.monotonic()
             self._next_save = now + max(self._pause, _PATIENCE * (now - started_at))
             self._is_changed = False
@@ -161,7 +171,8 @@ class Checkpoint(Generic[_State]):
     def finish(self) -> None:
         """Delete the checkpoint, because there is nothing left to resume."""
         with self._threads:
-            self._storage.delete(self._name)
+            with self._storing():
+                self._storage.delete(self._name)
             self.state, self._is_changed = None, False
 
     def missing_error(self) -> UsageError:
@@ -218,26 +229,31 @@ def open_checkpoint(
     kind: type[_State],
     warn: Callable[[str], None] | None,
     *,
+    resumes: bool,
     is_optional: bool = False,
 ) -> Iterator[Checkpoint[_State]]:
     """Lock and read the checkpoint of the restore that `digest` identifies.
 
     `place` is None for the default directory. Without `warn`, as in a dry run, the checkpoint is
-    neither locked nor writable. One that `is_optional` is not kept if the place is not writable.
-    Raise UsageError if the same restore is running.
+    neither locked nor writable. If it `is_optional`, a failure of its storage is only a warning.
+    Raise UsageError if the same restore is running, or if it `resumes` a corrupt checkpoint.
     """
-    name, lock = f"{_PREFIX}{digest[:16]}", None
+    name, spec, lock = f"{_PREFIX}{digest[:16]}", place or _default_place(), None
+    has_failed = False
+
+    def warn_once(e: StorageError) -> None:
+        nonlocal has_failed
+        if warn is not None and not has_failed:
+            warn(f"cannot update the restore checkpoint, so --resume may repeat some work: {e}")
+        has_failed = True
+
     with ExitStack() as stack:
-        storage = stack.enter_context(open_storage(place or _default_place()))
+        storage = stack.enter_context(open_storage(spec))
         try:
             if warn is not None:
-                own = Lockable(f"{name}.lock", "the checkpoint of this restore")
-                lock = stack.enter_context(repository_lock(storage, "restore", notify=warn, of=own))
-        except RepositoryLockedError as e:
-            raise UsageError(
-                f"{str(e).removesuffix(ADVICE)}. Wait for it to finish. If its machine has failed, "
-                f"repeat the command {Timing().dead_after:.0f} s after the last heartbeat"
-            ) from None
+                folder = Path(spec.path) if spec.scheme == "local" else None
+                locking = checkpoint_lock(storage, folder, name, warn, is_shared=place is not None)
+                lock = stack.enter_context(locking)
         except StorageError as e:
             problem = (
                 f"cannot create the restore checkpoint: {e}, or specify a writable place with "
@@ -248,7 +264,18 @@ def open_checkpoint(
             warn(f"{problem}. This restore continues, but cannot be resumed")
             storage = NoopStorage()
             lock = stack.enter_context(repository_lock(storage, "restore"))
-        checkpoint = Checkpoint(storage, name, subject, kind, lock)
+        checkpoint = Checkpoint[_State](
+            storage, name, subject, lock, warn_once if is_optional else None
+        )
+        if not checkpoint.read(kind):
+            problem = (
+                f"{storage.url}: cannot read the restore checkpoint {name}: it is corrupt, or from "
+                "a newer bkctl"
+            )
+            if resumes:
+                raise UsageError(f"{problem}. To start again, omit --resume")
+            if warn is not None:
+                warn(f"{problem}. This restore replaces it")
         try:
             yield checkpoint
         except BaseException:
@@ -278,8 +305,10 @@ class RestoreCheckpoint:
     ) -> None:
         """Prepare a context manager. `warn` is None for a dry run, which only reads."""
         subject = Subject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
-        place = request.checkpoint_storage
-        self._opening = open_checkpoint(place, _digest(cluster_id, plan), subject, Numbers, warn)
+        place, digest = request.checkpoint_storage, _digest(cluster_id, plan)
+        self._opening = open_checkpoint(
+            place, digest, subject, Numbers, warn, resumes=request.resume
+        )
 
     def __enter__(self) -> RestoreCheckpoint:
         self._stored = self._opening.__enter__()

@@ -52,6 +52,11 @@ def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
     return other is not None and all(getattr(own, name) == getattr(other, name) for name in fields)
 
 
+def _is_unchanged(each: ChosenTable, record: TableProgress, found: Table) -> bool:
+    changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
+    return definition_digest(found, changing) == record.definition
+
+
 class Inspector:
     """Finds out whether the work on an unfinished table or sequence can be continued."""
 
@@ -61,45 +66,49 @@ class Inspector:
         stores: StoreClient,
         sources: Mapping[TableName, str],
         slicing: Callable[[ChosenTable, Table], Slicing],
+        *,
+        resumes: bool,
     ) -> None:
-        """`sources` has the digests of the backup's tables; `slicing` gets the created table."""
+        """`sources` has the digests of the backup's tables; `slicing` gets the created table.
+
+        `resumes` says whether the user has asked to keep the loaded data.
+        """
+        self._resumes = resumes
         self._tables, self._stores, self._sources, self._slicing = tables, stores, sources, slicing
 
     def obstacle(self, each: ChosenTable, record: TableProgress, found: Table | None) -> str | None:
         """Return None if the object `found` can be kept, or else the reason for a warning.
 
-        The reason is empty if no loaded data is lost. Raise UsageError if the options select other
-        data than before, and ClusterError if TiKV cannot tell whether the table was written to.
+        The reason is empty if no usable data is lost. Raise UsageError if a resumed run selects
+        other data, and ClusterError if TiKV cannot tell whether the table was written to.
         """
         if found is None:
             return "was dropped or renamed" if record.ts else ""
         if (sequence := each.table.sequence) is not None:
             is_complete = not sequence.is_cycle and not any(find_low_counters(each.table, found))
             return None if record.id or is_complete else ""
+        has_same_source = record.source == self._sources[each.new_name]
         if not record.ts:
-            return None if self._is_unchanged(each, record, found) else ""
+            return None if has_same_source and _is_unchanged(each, record, found) else ""
         if found.id != record.id:
             return "was truncated or replaced"
-        if record.source != self._sources[each.new_name]:
+        if self._resumes and not has_same_source:
             raise UsageError(
                 f"cannot resume table {each.display_name}: the interrupted restore read other "
                 "files for it. Specify the same base backup, --log, --skip-damaged and --fill-from "
                 "as before. To load the table again instead, run DROP TABLE "
                 f"{quoted(*self._tables.temporary_name(each))} and repeat this command"
             )
-        if not self._is_unchanged(each, record, found):
+        if not _is_unchanged(each, record, found):
             return "was altered"
         if self._has_commits(each, self._loaded_rows(each, record, found), record.ts):
             return "was written to"
+        if not has_same_source:
+            return ""
         if record.rebuilt:
             # The digest leaves these indexes out, so they are examined and checked again.
             record.stage = min(record.stage, Stage.LOADED)
         return None
-
-    def _is_unchanged(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
-        changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
-        expected = record.source, record.definition
-        return (self._sources[each.new_name], definition_digest(found, changing)) == expected
 
     def _loaded_rows(
         self, each: ChosenTable, record: TableProgress, found: Table

@@ -2,7 +2,7 @@
 
 1. choose    select tables by their names at the backup timestamp, and apply the rename rules
 2. check     check that the API version and collation setting match, and that the names are free;
-             with `resume`, find out what can be kept of the earlier run
+             find out what can be kept of an earlier run
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest them at a new commit timestamp
 5. finish    have TiDB check the indexes and count the rows, then rename the tables
@@ -124,6 +124,7 @@ class _TableRestore:
                 Subject(self._pd.cluster_id, description),
                 Progress,
                 warn,
+                resumes=into.resume,
                 is_optional=into.checkpoint_storage is None and not into.resume,
             )
         )
@@ -132,6 +133,7 @@ class _TableRestore:
         self._problems: dict[TableName, str] = {}
         self._unloaded: list[UnloadedTable] = []
         self._stale: list[ChosenTable] = []
+        self._continues = False
         self._taken_up = 0
         self._check_seconds = 0.0
         self._route = ReadPlace()
@@ -196,20 +198,32 @@ class _TableRestore:
         tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
         if self._request.into.resume:
             self._inspect(found)
-        elif tables.has_unfinished or tables.published:
+        elif tables.published or any(tables.has(e) and not e.has_rows for e in tables.remaining):
             raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
+        elif tables.has_unfinished:
+            self._inspect(found)
+            self._warn("an earlier run of this restore did not finish; this one continues it")
         else:
             self._use(self._new_progress())
 
     def _inspect(self, found: dict[TableName, Table]) -> None:
-        """Keep the progress of the unchanged tables, and note the others for a new start."""
-        tables = self._tables
-        inspector = Inspector(tables, self._stores, self._digests, self._slicing)
+        """Keep the progress of the unchanged tables, and note the others for a new start.
+
+        Only with `resume` is a table dropped that someone has changed.
+        """
+        tables, resumes = self._tables, self._request.into.resume
+        inspector = Inspector(tables, self._stores, self._digests, self._slicing, resumes=resumes)
+        self._continues = True
         for each in tables.unpublished:
             name, record = tables.temporary_name(each), self._records[each.new_name]
             if each.table.view is not None:
                 continue
             reason = inspector.obstacle(each, record, found.get(name) if tables.has(each) else None)
+            if reason and tables.has(each) and not resumes:
+                raise UsageError(
+                    f"an earlier run of this restore did not finish, and {'.'.join(name)} {reason} "
+                    f"since, so it must be dropped and loaded again; {self._advice()}"
+                )
             if reason is not None:
                 self._stale.append(each)
                 self._records[each.new_name] = TableProgress()
@@ -300,7 +314,7 @@ class _TableRestore:
                     parts = self._source.loaded_parts(each, table)
                     self._unloaded.append(UnloadedTable(each, table, parts, record))
         except UsageError:
-            if not self._request.into.resume:
+            if not self._continues:
                 tables.drop()
                 self._checkpoint.finish()
             raise

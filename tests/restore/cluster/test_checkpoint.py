@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import random
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -12,13 +13,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.repository.locking import lock
 from bkctl.repository.locking.owner import this_process
 from bkctl.restore.cluster.checkpoint import Checkpoint, Numbers, Subject, open_checkpoint
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
+from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
@@ -31,9 +33,12 @@ pytestmark = pytest.mark.usefixtures("at_once")
 NAME = "restore-0123456789abcdef"
 
 
-def opened(place: object) -> AbstractContextManager[Checkpoint[Numbers]]:
-    spec = parse_storage(str(place))
-    return open_checkpoint(spec, NAME[-16:], Subject(1, "a backup"), Numbers, lambda message: None)
+def opened(
+    place: object, warn: Callable[[str], None] = print, *, resumes: bool = True
+) -> AbstractContextManager[Checkpoint[Numbers]]:
+    spec = None if place is None else parse_storage(str(place))
+    about = NAME[-16:], Subject(1, "a backup"), Numbers, warn
+    return open_checkpoint(spec, *about, resumes=resumes, is_optional=not (place or resumes))
 
 
 def test_numbers_equal_a_set() -> None:
@@ -74,7 +79,8 @@ def test_only_a_dead_machines_restore_is_taken_over(
         first.begin(Numbers([0, 3]))
         with pytest.raises(UsageError, match="is in use by bkctl restore"), opened(tmp_path):
             pass
-        lock_file.write_bytes(replace(this_process("restore", 0), host="other").encode())
+        other = replace(this_process("restore", 0), host="other", boot_id="other")
+        lock_file.write_bytes(other.encode())
         with pytest.raises(lock.LockLostError):
             first.begin(Numbers([0, 9]))
     with pytest.raises(UsageError, match=r"on host other.*120 s after"), opened(tmp_path):
@@ -85,13 +91,57 @@ def test_only_a_dead_machines_restore_is_taken_over(
         assert second.state == Numbers([0, 3])
 
 
-def test_a_changed_checkpoint_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("is_default", "changes"),
+    [
+        (False, {"boot_id": "before the reboot"}),
+        (False, {"host": "container", "pid_namespace": "pid:[1]"}),
+        (True, {"host": "pod", "boot_id": "another node"}),
+    ],
+)
+def test_a_killed_restore_is_taken_over_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_default: bool, changes: dict[str, str]
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    folder, holder = tmp_path / "bkctl", replace(this_process("restore", 0), **changes)
+    place = None if is_default else folder
+    with opened(place) as first:
+        first.begin(Numbers([0, 3]))
+        (folder / f"{NAME}.lock").write_bytes(holder.encode())
+        with pytest.raises(UsageError, match="is in use"), opened(place):
+            pass
+    with opened(place) as second:
+        assert second.state == Numbers([0, 3])
+    assert [each.name for each in folder.iterdir()] == [NAME]
+
+
+def test_a_full_disk_does_not_end_a_restore_that_needs_no_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise StorageError("no space left")
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(LocalStorage, "write", fail)
+    warnings: list[str] = []
+    with opened(None, warnings.append, resumes=False) as checkpoint:
+        checkpoint.begin(Numbers())
+        checkpoint.save()
+        checkpoint.finish()
+    assert ["no space left" in each for each in warnings] == [True]
+    with pytest.raises(StorageError), opened(tmp_path, resumes=False) as checkpoint:
+        checkpoint.begin(Numbers())
+
+
+def test_a_changed_checkpoint_is_never_resumed(tmp_path: Path) -> None:
     with opened(tmp_path) as checkpoint:
         checkpoint.begin(Numbers([0, 3]))
     path = tmp_path / NAME
     path.write_bytes(path.read_bytes().replace(b"0,3", b"0,7"))
     with pytest.raises(UsageError, match="it is corrupt"), opened(tmp_path):
         pass
+    with opened(tmp_path, resumes=False) as checkpoint:
+        assert checkpoint.state is None
 
 
 @pytest.mark.thorough

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import ClusterError
+from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.tikv.importing import Importer
 from tests.restore.tidb.test_run import Made
 from tests.support.br.log_writer import LogWriter
@@ -252,6 +253,10 @@ def test_a_changed_temporary_table_is_loaded_again(
         site.tidb.alter(name, cols=[info["cols"][0], info["cols"][1] | {"id": 3}])
     elif change == "written to":
         site.cluster.commit(row_key(info["id"], number(9)), now(), now(), row_v2({2: b"other"}))
+    if change != "dropped":
+        before, refused = dict(site.tidb.tables), site.restore(*ORDERS)
+        assert (refused.code, site.tidb.tables) == (2, before)
+        assert re.search("with --resume.*DROP TABLE `shop`.`orders_restoring_", refused.stderr)
     done = site.restore(*ORDERS, "--resume")
     assert f"{name[1]} was {change}" in done.stderr
     assert_orders(site, done, expected)
@@ -298,14 +303,24 @@ def test_another_selection_is_refused_and_the_unfinished_one_named(
         refused = site.restore("--resume", *options)
         assert refused.code == 2
         assert "unfinished: --name all with --tidb (1 selected)" in refused.stderr
-    refused = site.restore("all", *ORDERS)
-    assert refused.code == 2
-    assert re.search("with --resume.*DROP TABLE `shop`.`orders_restoring_", refused.stderr)
     planned = site.restore("all", *ORDERS, "--resume", "--dry-run")
     done = site.restore("all", "--filter", "shop.ord*", "--resume")
     assert_orders(site, done, expected)
     sizes = {each.document["bytes_taken_up"] for each in (planned, done)}
     assert sizes == {expected[1][0]["bytes"]}
+
+
+@pytest.mark.parametrize("has_other_files", [False, True])
+def test_a_repeated_command_succeeds_and_leaves_nothing_behind(
+    site: Site, expected: Expected, monkeypatch: pytest.MonkeyPatch, has_other_files: bool
+) -> None:
+    with monkeypatch.context() as patch:
+        if has_other_files:
+            patch.setattr(BackedUpTables, "digests", lambda own: {("shop", "orders"): "other"})
+        site.load_orders()
+    done = site.restore(*ORDERS)
+    assert_orders(site, done, expected)
+    assert done.document["bytes_taken_up"] == (0 if has_other_files else expected[1][0]["bytes"])
 
 
 def test_a_restore_starts_again_once_its_leftovers_are_dropped(
@@ -354,6 +369,8 @@ def test_only_the_default_place_may_be_unwritable(
     assert "cannot create the restore checkpoint" in failed.stderr
     monkeypatch.setenv("XDG_STATE_HOME", str(site.checkpoints))
     target = ("--pd", site.cluster.pd_address, "--tidb", site.sql.address)
+    planned = bkctl("restore", "--storage", site.repository, *target, *ORDERS, "--dry-run")
+    assert planned.code == 0, planned.stderr
     done = bkctl("restore", "--storage", site.repository, *target, *ORDERS)
     assert done.code == 0
     assert "cannot be resumed" in done.stderr

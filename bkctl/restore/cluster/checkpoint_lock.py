@@ -1,0 +1,83 @@
+"""Keeps two runs of one restore from sharing its checkpoint.
+
+    NAME.lock      a repository lock, which works in any storage
+    NAME.running   in a directory, an empty file that the run holds a `flock` on
+
+A repository lock needs minutes to tell that a run has died in another container or before a
+reboot. The kernel releases a `flock` at once.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from bkctl.errors import RepositoryLockedError, UsageError
+from bkctl.process.files.access import FILE_MODE
+from bkctl.repository.locking.lease import ADVICE
+from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
+from bkctl.repository.locking.owner import parse_holder, this_process
+from bkctl.storage.base import ChangedError, NotFoundError, Storage
+from bkctl.storage.durable import make_directories
+
+_MAX_LOCK_BYTES = 64 << 10
+
+
+@contextmanager
+def checkpoint_lock(
+    storage: Storage,
+    folder: Path | None,
+    name: str,
+    warn: Callable[[str], None],
+    *,
+    is_shared: bool,
+) -> Iterator[RepositoryLock]:
+    """Lock the checkpoint `name`, or raise UsageError if another run has it.
+
+    `folder` is the storage's directory, if it is one. If it `is_shared`, other machines may hold a
+    `flock` that this one does not see.
+    """
+    own = Lockable(f"{name}.lock", "the checkpoint of this restore")
+    with ExitStack() as stack:
+        if folder is not None and stack.enter_context(_flocked(folder / f"{name}.running")):
+            _remove_dead_lock(storage, own.name, is_shared=is_shared)
+        try:
+            lock = stack.enter_context(repository_lock(storage, "restore", notify=warn, of=own))
+        except RepositoryLockedError as e:
+            raise UsageError(
+                f"{str(e).removesuffix(ADVICE)}. Wait for it to finish. If its machine has failed, "
+                f"repeat the command {Timing().dead_after:.0f} s after the last heartbeat"
+            ) from None
+        yield lock
+
+
+@contextmanager
+def _flocked(path: Path) -> Iterator[bool]:
+    """Try to hold a `flock` on a file that exists for that time, and yield whether it is held."""
+    with ExitStack() as stack:
+        is_held = False
+        # The repository lock then decides alone, and reports a directory that is not writable.
+        with suppress(OSError):
+            make_directories(path.parent)
+            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
+            stack.callback(os.close, fd)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_held = os.path.samestat(os.fstat(fd), path.stat())
+        try:
+            yield is_held
+        finally:
+            if is_held:
+                with suppress(OSError):
+                    path.unlink()
+
+
+def _remove_dead_lock(storage: Storage, name: str, *, is_shared: bool) -> None:
+    with suppress(NotFoundError, ChangedError):
+        seen = storage.read(name, _MAX_LOCK_BYTES)
+        holder, here = parse_holder(seen), this_process("", 0)
+        # The containers of one machine have the same boot ID, and a reboot keeps the host name.
+        if not is_shared or holder.host == here.host or holder.boot_id == here.boot_id != "":
+            storage.exchange(name, seen, None)
