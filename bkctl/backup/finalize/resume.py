@@ -18,11 +18,12 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
-from bkctl.repository.catalog.summary import parse_claim, settings_in, with_requested_range
+from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.source.scan.checkpoints import is_of_any_base
 from bkctl.store.open_store import Source
+from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
@@ -116,7 +117,15 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
             f"{backup_dir.where} was not started by bkctl and cannot be resumed; start a new "
             "backup with a different --name"
         )
-    settings, recorded = with_requested_range(settings), with_requested_range(recorded)
+    if parsed is not None and parsed.window and (rules := parsed.filter_rules):
+        # Releases before 0.11.0 recorded the rules as they were typed, and a narrower key range.
+        wanted = TableFilter.of_recorded(rules)
+        recorded = {
+            **recorded,
+            "filter": list(rules if wanted is None else wanted.recorded),
+            "start_key": parsed.window.start_key.hex().upper(),
+            "end_key": parsed.window.end_key.hex().upper(),
+        }
     takes_any_base = is_of_any_base(claim)
     for name in dict.fromkeys([*settings, *recorded]):
         if name == _BASE and takes_any_base:

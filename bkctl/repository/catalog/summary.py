@@ -17,7 +17,7 @@ import contextlib
 import hashlib
 import re
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from typing import Any
 
@@ -56,6 +56,7 @@ _reading_large = threading.Lock()
 _MAX_TEXT = 32 << 10
 _USUAL_TEXTS = 256
 _TABLE_PREFIX = re.compile("74[0-9A-F]{16}")
+_BEFORE_0_11 = re.compile(r"0\.(\d|10)\.")
 
 
 class BackupState(str, Enum):
@@ -454,8 +455,8 @@ def parse_claim(data: bytes | None) -> Claim | None:
         return Claim()
     if not isinstance(fields, dict):
         return Claim()
-    settings = fields.get("settings")
-    settings = with_requested_range(settings) if isinstance(settings, dict) else {}
+    settings, version = fields.get("settings"), _text(fields, "bkctl")
+    settings = _with_requested_range(settings, version) if isinstance(settings, dict) else {}
     try:
         window = KeyRange(
             bytes.fromhex(_text(settings, "start_key")), bytes.fromhex(_text(settings, "end_key"))
@@ -483,14 +484,18 @@ def parse_claim(data: bytes | None) -> Claim | None:
     )
 
 
-def with_requested_range(settings: Mapping[str, object]) -> dict[str, object]:
-    """Return a backup's settings with the key range that the user requested.
+def _with_requested_range(settings: dict[str, object], version: str) -> dict[str, object]:
+    """Return the settings that bkctl `version` recorded, with the key range that was requested.
 
     With `--filter`, releases before 0.11.0 recorded the range from TiDB's meta keys to the last
-    selected table instead, which changes with each new table.
+    selected table instead, which changes with each new table. They recorded only the name of a file
+    of rules. Its contents may have changed, so the range is kept to tell such backups apart.
     """
+    rules = _rules(settings.get("filter"))
     is_narrowed = (
-        settings.get("filter")
+        rules
+        and _BEFORE_0_11.match(version)
+        and not any(rule.lstrip(" \t").startswith("@") for rule in rules)
         and settings.get("start_key") == "6D"
         and _TABLE_PREFIX.fullmatch(str(settings.get("end_key")))
     )

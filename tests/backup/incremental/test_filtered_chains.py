@@ -299,16 +299,46 @@ def test_encrypted_chain_is_resumed_among_other_unfinished_backups(shop):
     assert found == shop.expected(ts)
 
 
-def test_full_backup_of_an_earlier_release_is_a_base(shop):
-    covered, folder = shop.night("one")["covered"], shop.nights.repository / "one"
+def record_as_in_0_10(shop, name, rules, end_key):
+    folder = shop.nights.repository / name
     claim, report = (json.loads((folder / e).read_text()) for e in ("backup.lock", "report.json"))
-    claim["settings"] |= {"start_key": "6D", "end_key": covered[-1]["end_key"]}
+    claim["settings"] |= {"start_key": "6D", "end_key": end_key, "filter": rules}
     del report["filter"]
-    (folder / "backup.lock").write_text(json.dumps(claim))
+    (folder / "backup.lock").write_text(json.dumps(claim | {"bkctl": "0.10.0"}))
     (folder / "report.json").write_text(json.dumps(report))
+
+
+def test_full_backup_of_an_earlier_release_is_a_base(shop):
+    record_as_in_0_10(shop, "one", FILTER[1::2], shop.night("one")["covered"][-1]["end_key"])
     shop.truncate(("shop", "orders"))
     report = shop.night("two")
     assert (report["base"], shop.nights.shown()) == ("one", shop.expected(report["end_ts"]))
+
+
+def test_earlier_backups_with_one_file_of_rules_do_not_replace_each_other(shop):
+    for name in ("shop", "test"):
+        covered = shop.back_up(name, "--filter", f"{name}.*").document["covered"]
+        record_as_in_0_10(shop, name, ["@rules"], covered[-1]["end_key"])
+    succeed("prune", *shop.storage, "--keep-last", 1)
+    assert len(list(shop.nights.repository.glob("*/backupmeta"))) == 2
+
+
+def test_unfinished_backup_of_an_earlier_release_is_resumed(shop):
+    ts, store = shop.tidb.mark(), shop.nights.store
+    key = row_key(shop.tidb.now.tables["shop", "orders"]["id"], number(99))
+    store.must_prewrite_put(key, b"x", key, ts - 1)
+    run = ("backup", *shop.source, *shop.storage, *SAME_FILTER, "--end-ts", ts, "--name", "one")
+    assert bkctl(*run, "--no-resolve-locks").code == 4
+    record_as_in_0_10(shop, "one", SAME_FILTER[1::2], prefix(shop.tidb.next_id).hex().upper())
+    store.must_rollback(key, ts - 1)
+    assert succeed(*run, "--resume").document["resumed"] > 0
+    assert shop.nights.shown() == shop.expected(ts)
+
+
+def test_key_range_of_a_filtered_chain_is_kept(shop):
+    keys = ("--start-key", "6D", "--end-key", prefix(shop.tidb.next_id).hex())
+    shop.night("one", *FILTER, *keys)
+    assert shop.night("two", *FILTER, *keys)["base"] == "one"
 
 
 def test_filter_is_known_without_the_in_progress_marker(shop):
