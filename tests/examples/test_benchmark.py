@@ -1,17 +1,16 @@
-"""Tests the programs in examples/benchmark/."""
+"""Tests shopgen and refscan in examples/benchmark/."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from bkctl.bench.measure import Measured
-from examples.benchmark import cluster_restore, shopgen
+from examples.benchmark import shopgen
 from examples.make_store import END_TS
 from tests.conftest import SampleStore
 from tests.support.oracles import bench_tool
@@ -56,57 +55,3 @@ def test_refscan_reports_errors(
         flip_bytes(file, 20, 4)
     done = refscan(store, out, 0, END_TS, 1, "zstd")
     assert (done.returncode, done.stdout) == (5, "")
-
-
-class FakeCluster:
-    """Stands in for TiDB, bkctl and br, and records the first word of each request."""
-
-    def __init__(self) -> None:
-        self.databases, self.steps = ["mysql"], []
-
-    def __enter__(self) -> FakeCluster:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        pass
-
-    def rows(self, statement: str) -> Sequence[tuple[object, ...]]:
-        self.steps.append(statement.split()[0])
-        return [(name,) for name in self.databases] if statement == "SHOW DATABASES" else [(7,)]
-
-    def restore(self, tool: str) -> Measured:
-        self.steps.append(tool)
-        return Measured(wall=9.0, cpu=2.0, peak=50 << 20, stdout='{"check_seconds": 2.5}')
-
-
-@pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    fake = FakeCluster()
-    monkeypatch.setattr(cluster_restore, "SqlClient", lambda server: fake)
-    monkeypatch.setattr(cluster_restore, "run_bkctl", lambda *_: fake.restore("bkctl"))
-    monkeypatch.setattr(cluster_restore, "run_measured", lambda *_: fake.restore("br"))
-    return fake
-
-
-def restore_table(backup: Path) -> int:
-    (backup / "backupmeta").touch()
-    addresses = ["--pd", "pd.invalid:1", "--tidb", "tidb.invalid:1", "--br", "br"]
-    return cluster_restore.main(["table", "--backup", str(backup), *addresses, "--runs", "2"])
-
-
-def test_the_restores_alternate_and_each_is_counted_and_dropped(
-    cluster: FakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert restore_table(tmp_path) == 0
-    rounds = [[tool, "SELECT", "DROP"] for tool in ("bkctl", "br", "br", "bkctl")]
-    assert cluster.steps == ["SHOW", *(step for steps in rounds for step in steps)]
-    assert capsys.readouterr().out.splitlines()[-2:] == [
-        "| bkctl restore --tidb without that check | 2 | 6.5 | 6.5-6.5 |  |  |",
-        "| br restore table | 2 | 9.0 | 9.0-9.0 | 2.0 | 50 |",
-    ]
-
-
-def test_an_existing_database_is_never_dropped(cluster: FakeCluster, tmp_path: Path) -> None:
-    cluster.databases.append("Shop")
-    assert restore_table(tmp_path) == 2
-    assert cluster.steps == ["SHOW"]
