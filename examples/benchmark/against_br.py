@@ -13,7 +13,8 @@ every second round.
     restores  Each round drops and restores the database, and then one table, from each tool's own
               backup. The tables must then have as many pairs and bytes as before.
 
-Both tools write zstd level 1, and run their default checks. After a failure, DIR has the backups.
+Both tools write zstd level 1, which is bkctl's default, and run their default checks. After a
+failure, DIR has the backups.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Bkctl:
         self._jobs = options.jobs or sum(map(int, cluster.tikv_setting("backup.num-threads")))
 
     def back_up(self, path: Path, base: Path | None = None) -> Measured:
-        arguments = ["backup", *self._stores, "--region-map", "store", "--compression-level", "1"]
+        arguments = ["backup", *self._stores, "--region-map", "store"]
         return self._run([*arguments, *(["--incremental"] if base else [])], path)
 
     def restore(self, path: Path, table: str | None) -> Measured:
