@@ -10,11 +10,11 @@ every second round.
     backups   Each round takes a full backup of the idle cluster. It then runs a workload at a fixed
               rate: alone, and during each tool's repeated full backups. Last, it takes an
               incremental backup of those changes.
-    restores  Each round drops and restores the database, and then one table, from each tool's own
-              backup. The tables must then have as many pairs and bytes as before.
+    restores  Each round drops and restores the database, and then one table, from each tool's last
+              full backup. The tables must then have as many pairs and bytes as at that time.
 
-Both tools write zstd level 1, which is bkctl's default, and run their default checks. After a
-failure, DIR has the backups.
+Both tools write zstd level 1, which is bkctl's default, and run their default checks. DIR keeps
+each tool's last backups.
 """
 
 from __future__ import annotations
@@ -130,6 +130,7 @@ class Comparison:
     ) -> None:
         self._options, self._sql, self._cluster, self._tools = options, sql, cluster, tools
         self.results = Results()
+        self._backed_up: dict[str, tuple[int, int]] = {}
 
     def backups(self) -> None:
         """Measure full and incremental backups, and the workload's latency."""
@@ -138,9 +139,7 @@ class Comparison:
             with workload.running([]):
                 time.sleep(_WARM_UP_SECONDS)
             for tools in self._rounds():
-                self._cluster.measure_idle_load()
-                for tool in tools:
-                    self._back_up("Full backup", tool, self._path(tool, "full"))
+                self._full_backups(tools)
                 with workload.running(self._new_latencies(_NO_BACKUP)):
                     time.sleep(options.seconds)
                 for tool in tools:
@@ -148,14 +147,13 @@ class Comparison:
                 for tool in tools:
                     base = self._path(tool, "full")
                     self._back_up("Incremental backup", tool, base.with_name("changes"), base)
-                    shutil.rmtree(base.parent)
 
     def restores(self) -> None:
         """Measure restores of the database and of one table, and leave the database restored."""
         database, table = self._options.database, self._options.table
-        for tool in self._tools:
-            tool.back_up(self._path(tool, "full"))
-        expected = self._count_pairs(None)
+        if not self._backed_up:
+            self._full_backups(self._tools)
+        expected = self._backed_up
         steps = [
             ("Restore of the database", None, f"DATABASE {quoted(database)}"),
             (f"Restore of `{table}`", table, f"TABLE {quoted(database, table)}"),
@@ -170,8 +168,16 @@ class Comparison:
                     wanted = {selected: expected[selected]} if selected else expected
                     if (found := self._count_pairs(selected)) != wanted:
                         raise BkctlError(f"{tool.name} restored {found} instead of {wanted}")
-        for tool in self._tools:
-            shutil.rmtree(self._path(tool, "full").parent)
+
+    def _full_backups(self, tools: Sequence[Tool]) -> None:
+        """Replace each tool's backups with a full one of the idle cluster."""
+        self._backed_up = self._count_pairs(None)
+        self._cluster.measure_idle_load()
+        for tool in tools:
+            path = self._path(tool, "full")
+            if path.parent.exists():
+                shutil.rmtree(path.parent)
+            self._back_up("Full backup", tool, path)
 
     def _rounds(self) -> Iterator[Sequence[Tool]]:
         for number in range(self._options.runs):
@@ -203,10 +209,7 @@ class Comparison:
     ) -> None:
         cost = self._cluster.cost(run, aftermath)
         self.results.costs[operation, tool.name].append(cost)
-        print(
-            f"{operation}, {tool.name}: {cost.own.wall:.1f} s, {cost.cpu:.1f} CPU s",
-            file=sys.stderr,
-        )
+        print(_cost_row((operation, tool.name), [cost], []), file=sys.stderr)
 
     def _count_pairs(self, table: str | None) -> dict[str, tuple[int, int]]:
         """Return each table's pairs and bytes. Its checksum would change with the table's ID."""
@@ -229,14 +232,7 @@ def markdown(results: Results) -> str:
         "|---|---|" + "---:|" * 7,
     ]
     for key, costs in results.costs.items():
-        parts = [[each.own.cpu for each in costs]]
-        parts += [[each.servers[kind] for each in costs] for kind in KINDS]
-        cells = [*key, _spread([each.own.wall for each in costs])]
-        cells.append(_spread([each.cpu for each in costs]))
-        cells += [f"{statistics.median(part):.1f}" for part in parts]
-        sizes = results.sizes.get(key)
-        cells.append(f"{statistics.median(sizes) / 1e6:.1f}" if sizes else "")
-        lines.append(f"| {' | '.join(cells)} |")
+        lines.append(_cost_row(key, costs, results.sizes[key]))
     if results.latencies:
         lines += ["", "| During | Transactions | p50 ms | p99 ms | Wall s of a backup |"]
         lines.append("|---|" + "---:|" * 4)
@@ -245,13 +241,27 @@ def markdown(results: Results) -> str:
         tails = [percentile(latencies, 99) * 1000 for latencies in rounds]
         walls = results.loaded_walls.get(name)
         cells = [name, f"{len(every):,}", f"{percentile(every, 50):.0f}"]
-        cells.append(f"{percentile(every, 99):.0f} ({min(tails):.0f}-{max(tails):.0f})")
+        cells.append(f"{percentile(every, 99):.0f}{_extremes(tails, 0)}")
         lines.append(f"| {' | '.join(cells)} | {_spread(walls) if walls else ''} |")
     return "\n".join(lines)
 
 
+def _cost_row(names: tuple[str, str], costs: Sequence[Cost], sizes: Sequence[int]) -> str:
+    parts = [[each.own.cpu for each in costs]]
+    parts += [[each.servers[kind] for each in costs] for kind in KINDS]
+    cells = [*names, _spread([each.own.wall for each in costs])]
+    cells.append(_spread([each.cpu for each in costs]))
+    cells += [f"{statistics.median(part):.1f}" for part in parts]
+    cells.append(f"{statistics.median(sizes) / 1e6:.1f}" if sizes else "")
+    return f"| {' | '.join(cells)} |"
+
+
 def _spread(values: Sequence[float]) -> str:
-    return f"{statistics.median(values):.1f} ({min(values):.1f}-{max(values):.1f})"
+    return f"{statistics.median(values):.1f}{_extremes(values, 1)}"
+
+
+def _extremes(values: Sequence[float], digits: int) -> str:
+    return f" ({min(values):.{digits}f}-{max(values):.{digits}f})" if len(values) > 1 else ""
 
 
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -285,13 +295,14 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the program and return its exit code."""
-    options = _parse(arguments)
+    options, results = _parse(arguments), Results()
     try:
         with SqlClient(SqlServer.at(options.tidb)) as sql:
             sql.rows(f"SELECT 1 FROM {quoted(options.database, options.table)} LIMIT 1")
             cluster = LocalCluster(sql)
             tools = Bkctl(options, cluster), Br(options, sql)
             comparison = Comparison(options, sql, cluster, tools)
+            results = comparison.results
             with cluster.without_background_jobs():
                 if options.only != "restores":
                     comparison.backups()
@@ -300,7 +311,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BkctlError as e:
         print(f"against_br: {e}", file=sys.stderr)
         return e.exit_code
-    print(markdown(comparison.results))
+    finally:
+        if results.costs:
+            print(markdown(results))
     return 0
 
 

@@ -89,9 +89,11 @@ def test_the_backups_alternate_and_the_servers_count(setup: SimpleNamespace) -> 
 
 
 def test_each_restore_follows_a_drop(setup: SimpleNamespace) -> None:
+    setup.comparison.backups()
+    setup.lab.steps.clear()
     setup.comparison.restores()
     drops = {None: "DROP DATABASE `db`", "t": "DROP TABLE `db`.`t`"}
-    assert setup.lab.steps[2:] == [
+    assert setup.lab.steps == [
         step
         for tools in (("bkctl", "br"), ("br", "bkctl"))
         for table, drop in drops.items()
