@@ -274,7 +274,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--br", required=True, metavar="PATH")
     add("--database", required=True, help="the TPC-C database, which is changed and dropped")
     add("--storage", required=True, metavar="DIR", type=Path, help="a new directory for backups")
-    add("--table", default="order_line", help="the table to restore (default: order_line)")
+    add("--table", default="customer", help="the table to restore (default: customer)")
     add("--only", choices=("backups", "restores"), help="leave out the other half")
     add("--runs", type=int, default=3, help="the number of rounds (default: 3)")
     add("--rate", type=float, default=40, help="transactions per second (default: 40)")
