@@ -1,8 +1,8 @@
 """Runs TPC-C's New-Order and Payment transactions at a fixed rate, and records their latency.
 
-The tables are those of `go-tpc tpcc prepare`, and its consistency check still passes afterwards.
-A latency counts from the time at which the transaction was due. A stall therefore shows in every
-transaction that it delays, and does not lower the rate.
+The tables are those of `go-tpc tpcc prepare`. A latency counts from the time at which the
+transaction was due. A stall therefore shows in every transaction that it delays, and does not
+lower the rate.
 """
 
 from __future__ import annotations
