@@ -43,6 +43,10 @@ class Deadline:
         """The seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self._end - time.monotonic())
 
+    def extend(self, seconds: float) -> None:
+        """Move the deadline by time that was not spent on the cluster."""
+        self._end += seconds
+
     def wait(self, cause: RetryCause, last_failure: str, at_least: float = 0.0) -> None:
         """Back off before the next attempt of a request, or raise ClusterError if time is up.
 

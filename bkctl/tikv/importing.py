@@ -16,13 +16,15 @@ import threading
 import uuid
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
 from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process import heartbeat
 from bkctl.regions.region import Region
 from bkctl.sst.write.add_properties import FileTail
 from bkctl.tikv.deadline import Deadline, RetryCause
@@ -40,6 +42,7 @@ _UPLOADS = 4
 # A store that accepts fewer bytes per second than this is considered to hang.
 _SLOWEST = 1 << 20
 _MODE_TRY_SECONDS = 5.0
+_LOOK_SECONDS = 0.25
 
 
 class SstPart(Struct, frozen=True):
@@ -71,13 +74,13 @@ class SstPart(Struct, frozen=True):
 class Importer:
     """A thread-safe client that uploads SST files to TiKV stores and ingests them.
 
-    The callback `take` lets the caller count or throttle uploaded bytes: it receives the size of
-    each chunk before the chunk is sent. Each file counts once, even if it is uploaded again to
-    another replica or in a retry.
+    The callback `take` lets the caller throttle uploaded bytes: it receives the size of each chunk
+    before the chunk is sent. Each file counts once, even if it is uploaded again to another replica
+    or in a retry. The time in `take` counts against no time limit.
     """
 
     def __init__(
-        self, stores: StoreClient, api_version: int, take: Callable[[int], None] = lambda size: None
+        self, stores: StoreClient, api_version: int, take: Callable[[int], None] | None = None
     ) -> None:
         self._stores = stores
         self._api_version = api_version
@@ -142,7 +145,8 @@ class Importer:
         passed to the `take` callback.
         """
         for tries in range(_UPLOADS):
-            problem = self._send(store_id, meta, part, is_first=is_first and not tries)
+            take = self._take if is_first and not tries else None
+            problem = self._send(store_id, meta, part, take, deadline)
             # After a lost response the file exists, and a store keeps only complete files.
             if not problem or (tries and "FileExists" in problem):
                 return
@@ -157,26 +161,63 @@ class Importer:
         raise RegionRefusedError(what, cause, is_changed=True)
 
     def _send(
-        self, store_id: int, meta: import_sstpb_pb2.SSTMeta, part: SstPart, *, is_first: bool
+        self,
+        store_id: int,
+        meta: import_sstpb_pb2.SSTMeta,
+        part: SstPart,
+        take: Callable[[int], None] | None,
+        deadline: Deadline,
     ) -> str:
         """Try once to upload an SST file to a store. Return the error message, or "" on success."""
         import grpc
+
+        throttled = threading.Event()
 
         def requests() -> Iterator[import_service_pb2.UploadRequest]:
             yield import_service_pb2.UploadRequest(meta=meta)
             for piece in part.pieces():
                 if self._stores.pd.is_ending:
                     return  # The store rejects a truncated file.
-                if is_first:
-                    self._take(len(piece))
+                if take is not None:
+                    throttled.set()
+                    take(len(piece))
+                    throttled.clear()
                 yield import_service_pb2.UploadRequest(data=piece)
 
         timeout = _UPLOAD_SECONDS + meta.length / _SLOWEST
+        upload = self._stores.services_of(store_id).importer.Upload
         try:
-            self._stores.services_of(store_id).importer.Upload(requests(), timeout=timeout)
+            if take is None:
+                upload(requests(), timeout=timeout)
+            elif not _ends_in_time(upload.future(requests()), timeout, throttled, deadline):
+                return f"no answer within {timeout:.0f} s"
         except grpc.RpcError as e:
             return describe_rpc_error(e)
         return ""
+
+
+def _ends_in_time(
+    call: Any, seconds: float, throttled: threading.Event, deadline: Deadline
+) -> bool:
+    """Wait for a gRPC call and raise its error, or cancel it after `seconds`.
+
+    The time in which `throttled` is set does not count, and is added to `deadline`.
+    """
+    import grpc
+
+    try:
+        while seconds > 0:
+            with suppress(grpc.FutureTimeoutError):
+                call.result(_LOOK_SECONDS)
+                return True
+            heartbeat.beat()
+            if throttled.is_set():
+                deadline.extend(_LOOK_SECONDS)
+            else:
+                seconds -= _LOOK_SECONDS
+        return False
+    finally:
+        call.cancel()
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -104,7 +105,10 @@ def loader_for(
 
     All loaders with the same `folder` share the rate. It must exist for as long as they are used.
     """
-    take = TokenBucket(RateLimit(rate, folder / "rate")).take if rate else lambda size: None
+    take = None
+    if rate:
+        bucket = TokenBucket(RateLimit(rate, folder / "rate"))
+        take = partial(bucket.take, is_cancelled=lambda: stores.pd.is_ending)
     importer = Importer(stores, layout.api_version, take)
     return Loader(stores, importer, layout.has_plain_keys, seconds)
 
