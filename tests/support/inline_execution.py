@@ -158,7 +158,7 @@ class _Pool:
         if worker := sys.modules.get("bkctl.source.worker.main"):
             worker._opened.close()
         if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
-            slices._opened = slices._Opened()
+            slices._storage = slices.OpenedStorage()
 
     def terminate(self) -> None:
         self.close()

@@ -46,12 +46,10 @@ class Moving(Struct, frozen=True):
     - `chosen`: the table in the backup.
     - `made`: the definition of the table that was created for it in the cluster.
     - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
-    - `number`: the position of `part` in the table's `moved_parts` list.
     """
 
     chosen: ChosenTable
     made: Table
-    number: int
     part: MovedPart
 
 
@@ -87,7 +85,9 @@ class TableLoader(Struct, frozen=True):
 
         def slice_of(span: _Span) -> Slice:
             moving, keys = span
-            return Slice(excerpts.of(keys), moving.chosen.table, moving.made, moving.number)
+            return Slice(
+                excerpts.of(keys), moving.part, moving.chosen.table.name.text, moving.made.id
+            )
 
         on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
         with undisturbed(self.stores, into.pd, into.tls, (window,), self.warn):

@@ -39,14 +39,14 @@ def load_remaining(
         slicing = Slicing(each.parts.values(), borders)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
-        parts += (Moving(each.chosen, each.created, at, part) for at, part in each.parts.items())
+        parts += (Moving(each.chosen, each.created, part) for part in each.parts.values())
 
     def is_loaded(moving: Moving, keys: KeyRange) -> bool:
         record, slicing = loading[moving.made.id]
         return slicing.number(keys.start_key) in record.slices
 
     def on_loaded(job: Slice, made: SliceMade) -> None:
-        (record, slicing), now = loading[job.new.id], loader.stores.pd.tso()
+        (record, slicing), now = loading[job.table_id], loader.stores.pd.tso()
         with checkpoint.changing():
             record.add_slice(slicing.number(job.source.keys.start_key), made, now)
 

@@ -17,8 +17,7 @@ from bkctl.restore.cluster.host_worker import Host
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
-from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
-from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.rewrite.id_mapping import MovedPart
 
 PRELOAD = "bkctl.restore.tidb.rewrite_worker"
 # Rows are rewritten in groups that need about this much memory, whatever their column count.
@@ -29,15 +28,16 @@ class Slice(Struct, frozen=True):
     """One key range of a backed-up table, with either rows or the entries of one index.
 
     - `source`: the range as it is in the backup, and its files.
-    - `old`, `new`: the table's definitions in the backup and in the target cluster.
-    - `part`: which key prefix to replace. It is a position in the list of (old, new) prefixes
-      that `moved_parts(old, new)` returns.
+    - `part`: how to rewrite it.
+    - `name`, `table_id`: the table's name in the backup, and its ID in the target cluster.
+
+    It has no table definitions, because those grow with the number of partitions.
     """
 
     source: ChainExcerpt
-    old: Table
-    new: Table
-    part: int
+    part: MovedPart
+    name: str
+    table_id: int
 
 
 class LocalSlice(Struct, frozen=True):
@@ -79,29 +79,14 @@ class SliceFailed(Struct, frozen=True):
     is_damage: bool
 
 
-class _Opened:
-    """Caches the storage that a worker opened last, and the old and new IDs of its last table."""
-
-    def __init__(self) -> None:
-        self.storage = OpenedStorage()
-        self._of: tuple[Table, Table] | None = None
-        self._parts: list[MovedPart] = []
-
-    def part(self, job: Slice) -> MovedPart:
-        """Return the key prefix that `job` must replace, together with its replacement."""
-        if self._of != (job.old, job.new):
-            self._parts, self._of = moved_parts(job.old, job.new), (job.old, job.new)
-        return self._parts[job.part]
-
-
-_opened = _Opened()
+_storage = OpenedStorage()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
     """Run a `LocalSlice`. Emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
     try:
         job.folder.mkdir()
-        storage = _opened.storage.get(job.storage)
+        storage = _storage.get(job.storage)
         emit(_rewrite(job.slice, storage, job.ts, job.folder, lambda own: emit(PieceMade(own))))
     except (BkctlError, OSError, MemoryError) as e:
         what = str(e) if isinstance(e, BkctlError) else describe_failure(e)
@@ -123,8 +108,8 @@ def _rewrite(
     folder: Path,
     on_files: Callable[[tuple[RecordFile, ...]], None],
 ) -> SliceMade:
-    heartbeat.note(f"table {job.old.name.text}")
-    part, pairs, size = _opened.part(job), 0, 0
+    heartbeat.note(f"table {job.name}")
+    part, pairs, size = job.part, 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 
     def moved() -> Iterator[PairBatch]:
