@@ -47,18 +47,6 @@ class Tls(Struct, frozen=True):
     cert: Path | None = None
     key: Path | None = None
 
-    @classmethod
-    def in_memory(cls, pem: Pem) -> Tls:
-        """Return settings whose files exist only in this process's memory, until it exits."""
-        paths: list[Path | None] = []
-        for content in pem:
-            if content is None:
-                paths.append(None)
-            else:
-                paths.append(path := Path(f"/proc/self/fd/{os.memfd_create('pem')}"))
-                path.write_bytes(content)
-        return cls(ca=paths[0], key=paths[1], cert=paths[2])
-
     @property
     def pair(self) -> tuple[str, str] | None:
         """The paths of the client certificate and its key, in the form that HTTP clients expect."""
@@ -83,6 +71,18 @@ class Tls(Struct, frozen=True):
         A file that is not configured is returned as None. Raise UsageError if a file is unreadable.
         """
         return _read("--ca", self.ca), _read("--key", self.key), _read("--cert", self.cert)
+
+
+class SentTls(Tls, frozen=True):
+    """TLS settings for gRPC on another machine, which has only the content of the files."""
+
+    pem: Pem = (None, None, None)
+
+    def __repr__(self) -> str:
+        return "SentTls(...)"
+
+    def read(self) -> Pem:
+        return self.pem
 
 
 def make_tls(
@@ -195,6 +195,8 @@ def try_tls(
     """
     import socket
 
+    if isinstance(tls, SentTls):  # Python loads a client certificate only from a file.
+        return None
     try:
         context = (tls or Tls()).context()
         context.set_alpn_protocols([protocol])

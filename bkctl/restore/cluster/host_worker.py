@@ -19,7 +19,7 @@ from bkctl.process.folders import temp_file_errors
 from bkctl.process.shortage import describe_failure
 from bkctl.restore.cluster.ingest import Loader, loader_for
 from bkctl.restore.cluster.preflight import Layout
-from bkctl.security import Pem, Tls
+from bkctl.security import SentTls
 from bkctl.source.dask.messages import Refused
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
@@ -31,14 +31,13 @@ class Target(Struct, frozen=True):
     """How a host reaches the cluster that is restored into.
 
     - `pd`: the addresses that PD's members advertise.
-    - `pem`: the content of the TLS files, if the cluster uses TLS.
     - `rate_limit`: this host's share of the limit, in bytes per second.
     - `deadline`: how many seconds to retry a Region that rejects data.
     """
 
     pd: str
     cluster_id: int
-    pem: Pem | None
+    tls: SentTls | None
     layout: Layout
     rate_limit: int | None
     deadline: float
@@ -92,7 +91,7 @@ def _loader(target: Target, work_dir: Path) -> Loader:
 
 @lru_cache(maxsize=1)
 def _connect(target: Target) -> StoreClient:
-    pd = PdClient(target.pd, target.pem and Tls.in_memory(target.pem))
+    pd = PdClient(target.pd, target.tls)
     if pd.cluster_id != target.cluster_id:
         pd.close()
         raise ClusterError(

@@ -7,19 +7,23 @@ host with a replica if possible, so that one of the uploads does not cross the n
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.errors import WorkerDiedError
+from bkctl.process.events import Routine
 from bkctl.process.pool import Emitted, JobLost
 from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
+from bkctl.security import SentTls
 from bkctl.source.dask.messages import Refused
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.source.topology.backup_hosts import chain_samples
+from bkctl.source.topology.protocol import SILENCE_SECONDS
 from bkctl.tikv.tikv import StoreClient
 
 if TYPE_CHECKING:
@@ -27,6 +31,8 @@ if TYPE_CHECKING:
 
 # Items share a job until it has this many bytes or items, because each job has a fixed cost.
 _JOB_BYTES, _JOB_ITEMS = 512 << 10, 64
+# A host that is cut off from this machine has stopped its workers after this long.
+_OUTLIVING_SECONDS = SILENCE_SECONDS + 15
 _A = TypeVar("_A")
 _R = TypeVar("_R")
 
@@ -35,10 +41,16 @@ class HostWork:
     """Runs the jobs of one restore on the hosts."""
 
     def __init__(
-        self, request: ClusterRequest, pool: HostPool, stores: StoreClient, layout: Layout
+        self,
+        request: ClusterRequest,
+        pool: HostPool,
+        stores: StoreClient,
+        layout: Layout,
+        warn: Callable[[str], None],
     ) -> None:
         self._request, self._pool, self._stores, self._layout = request, pool, stores, layout
-        self._pem = request.tls.read() if request.tls else None
+        self._warn = warn
+        self._tls = SentTls(pem=request.tls.read()) if request.tls else None
 
     @property
     def target(self) -> Target:
@@ -46,7 +58,7 @@ class HostWork:
         pd, rate = self._stores.pd, self._request.rate_limit
         share = rate and max(1, rate // max(1, self._pool.agents))
         return Target(
-            pd.members, pd.cluster_id, self._pem, self._layout, share, self._request.deadline
+            pd.members, pd.cluster_id, self._tls, self._layout, share, self._request.deadline
         )
 
     def run(
@@ -71,15 +83,24 @@ class HostWork:
                     ]
                     pool.submit(StoreJob(0, "", run_host_job, own), near)
                 if not pool.busy:
-                    return
+                    break
                 for event in pool.wait():
                     if isinstance(event, JobLost):
-                        raise WorkerDiedError(f"a worker on a host died: {event.reason}")
+                        host = pool.host_of(event.worker)
+                        raise WorkerDiedError(f"host {host}: a worker died: {event.reason}")
                     if isinstance(event, Emitted):
                         yield event.job.job.argument, self._result(event)
         finally:
             if pool.busy:
                 pool.close()
+        self._outwait_lost_hosts()
+
+    def _outwait_lost_hosts(self) -> None:
+        """Wait until no lost host can still ingest data, which would replace what comes next."""
+        lost_at = self._pool.cut_off_at
+        if lost_at is not None and (left := lost_at + _OUTLIVING_SECONDS - time.monotonic()) > 0:
+            self._warn(Routine(f"waiting {left:.0f} s until the lost host's workers have stopped"))
+            self._stores.pd.wait(left)
 
     def _result(self, event: Emitted) -> Any:
         if isinstance(event.event, Refused):
@@ -98,7 +119,7 @@ def choose_route(
     pool = request.hosts
     if pool is None:
         return ReadPlace(), None
-    work, repairs = HostWork(request, pool, stores, layout), plan.repairs
+    work, repairs = HostWork(request, pool, stores, layout, warn), plan.repairs
     if repairs is not None and any(repairs.replacements):
         reason = "only it has the repaired copies of the damaged files"
     elif problem := pool.keep_readers(request.what.storage, chain_samples(plan.loaded.backups)):

@@ -51,6 +51,9 @@ class HostPool:
     It has an agent for each store, which does not open that store. A host that is lost is left out
     with a warning. Its `RangeJob`s are reported as lost. Its `StoreJob`s run again elsewhere, so
     their messages arrive only when they end. All methods must be called from one thread.
+
+    `cut_off_at` is the monotonic time at which the connection to a host with jobs was last lost.
+    Those jobs may still be running there.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class HostPool:
         self._attempts: dict[int, _Attempts] = {}
         self._readable: set[StorageSpec] = set()
         self._stopped_at: float | None = None
+        self.cut_off_at: float | None = None
         self._agents: list[RemoteAgent] = []
         scheduler.look()
         pairs = [(s, w) for s in stores for w in scheduler.workers if s.id in w.slots]
@@ -269,6 +273,8 @@ class HostPool:
         self._sent.receive(seconds, events, lose)
         present = self._scheduler.present
         for agent in [each for each in self._agents if each.worker.address not in present]:
+            if self._sent.running_on(agent):
+                self.cut_off_at = time.monotonic()
             lose(agent, "the connection to its host was lost")
         return events
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from functools import partial
@@ -9,30 +10,39 @@ from itertools import chain
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from bkctl.codec.cipher import make_cipher
 from bkctl.commands.restore import command
-from bkctl.errors import WorkerDiedError
+from bkctl.errors import ClusterError, WorkerDiedError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.restore.cluster import hosts as host_work
+from bkctl.restore.cluster.host_worker import HostJob, Target, check_target
 from bkctl.restore.cluster.hosts import in_jobs
+from bkctl.restore.tidb.load import LAYOUT
+from bkctl.security import SentTls, Tls
 from bkctl.source.dask import host_pool
 from bkctl.source.topology.executor import RemoteCluster, topology_executor
 from bkctl.source.topology.login import Login
 from bkctl.source.topology.topology_file import read_topology
 from bkctl.storage.local import LocalStorage
+from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
+from bkctl.tikv.pd import PdClient
 from bkctl.ui.terminal import log
-from examples.make_store import END_TS, MID_TS
+from examples.make_store import END_TS, MID_TS, row_key
 from tests.maintain.merge.chains import take_chain
+from tests.restore.cluster import test_preflight as raw
 from tests.restore.into_cluster import Archive, restore
 from tests.restore.tidb import test_run as tables
 from tests.source.topology.host_jobs import exit_agent
+from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.soak import some
 from tests.support.ssh_hosts import USER, SshHosts
 
-made = tables.made
+made, archives = tables.made, raw.archives
 KEY = "0123456789abcdef" * 2
 
 
@@ -198,3 +208,79 @@ def test_tables_are_rewritten_on_the_hosts(made, on_hosts, tmp_path):
         assert [each["rows"] for each in done.document["tables"]] == [len(tables.HANDLES)]
         expected = tables.expected_orders(tidb.tables["shop", "orders"]["id"])
         assert tables.rows_of(cluster.contents()) == before | expected
+
+
+@pytest.mark.thorough
+def test_a_log_is_applied_to_a_chain_that_the_hosts_read(archive, on_hosts, opened_here, tmp_path):
+    expected = dict(archive.contents[1])
+    changed, deleted, *_ = sorted(key for key in expected if key.startswith(b"t"))
+    new = row_key(500, 1)
+    writer = LogWriter(tmp_path / "log", MID_TS + 1)
+    writer.put(changed, b"long" * 100, END_TS + 1, END_TS + 10)
+    writer.delete(deleted, END_TS + 1, END_TS + 10)
+    writer.put(new, b"new", END_TS + 11, END_TS + 20)
+    writer.put(new, b"too late", END_TS + 21, END_TS + 30)
+    options = "--log", writer.finish(END_TS + 40), "--at", END_TS + 25, "--verify", "--json"
+    expected |= {changed: b"long" * 100, new: b"new"}
+    del expected[deleted]
+    with Cluster(tmp_path, stores=1) as cluster:
+        planned = restore(archive, cluster, tmp_path, *on_hosts, *options, "--dry-run")
+        assert (planned.document["through"], cluster.contents()) == ("hosts", {})
+        done = restore(archive, cluster, tmp_path, *on_hosts, *options)
+        assert done.code == 0, done.stderr
+        assert cluster.contents() == expected
+    assert (done.document["through"], "--log" in done.document["through_reason"]) == ("hosts", True)
+    assert done.document["pairs_read_back"] == len(expected)
+    assert any(name.startswith("log-") for name in opened_here)  # by the relay
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("version", some(API_V2, soak=(API_V1, API_V1TTL)))
+def test_rawkv_data_at_the_root_of_a_storage_is_loaded_at_a_limited_rate(
+    version, archives, on_hosts, tmp_path
+):
+    (meta,) = archives[version].repository.glob("*/backupmeta")
+    options = "--verify", "--rate-limit", "10MiB", "--json"
+    with Cluster(tmp_path, stores=1, is_raw=True, api_version=version) as cluster:
+        done = restore(Archive(meta.parent, ({}, {})), cluster, tmp_path, *on_hosts, *options)
+        assert (done.code, done.document["through"]) == (0, "hosts"), done.stderr
+        assert cluster.raw_contents() == {b"r\0\0\0k": b"value"}
+
+
+@pytest.mark.thorough
+def test_nothing_follows_a_load_while_a_host_that_is_cut_off_may_still_write(
+    archive, on_hosts, tmp_path, monkeypatch
+):
+    real_send, real_wait, steps = host_pool.HostPool._send, PdClient.wait, []
+
+    def send(self, job, agent):
+        if isinstance(job.job, HostJob):
+            if not steps:
+                agent.worker = replace(agent.worker, address="gone")
+            planned = job.job.argument.files[0]
+            steps.append((planned.shown_name.partition("/")[0], planned.family))
+        real_send(self, job, agent)
+
+    def wait(self, seconds):
+        return steps.append("wait") if seconds > 1 else real_wait(self, seconds)
+
+    monkeypatch.setattr(host_pool.HostPool, "_send", send)
+    monkeypatch.setattr(PdClient, "wait", wait)
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(archive, cluster, tmp_path, *on_hosts)
+        assert done.code == 0, done.stderr
+        assert cluster.contents() == archive.contents[1]
+    assert "until the lost host's workers have stopped" in done.stderr
+    assert len(set(steps[: steps.index("wait")])) == 1
+
+
+@pytest.mark.thorough
+def test_a_host_needs_no_file_for_tls_and_refuses_another_cluster(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in the single file's Python
+    files = make_certificates(tmp_path)
+    tls = SentTls(pem=Tls(files.ca, files.cert, files.key).read())
+    with Cluster(tmp_path, stores=1, tls=files) as cluster:
+        target = Target(cluster.pd_address, 0, tls, LAYOUT, None, 1)
+        with pytest.raises(ClusterError, match="not of cluster 0"):
+            check_target(target)
+    assert "PRIVATE KEY" not in repr(target)

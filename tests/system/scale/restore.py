@@ -165,7 +165,9 @@ def run(repository: Path, stores: int, jobs: int) -> Simulated:
     dask = Dask(pd, stores)
     cluster = [ClusterStore(n, (), f"TiKV {n}", str(n), str(n)) for n in range(1, stores + 1)]
     pool = HostPool(dask, cluster, lambda agent, spec, staging: spec, print)
-    hosts = HostWork(ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE))
+    hosts = HostWork(
+        ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE), print
+    )
     files = plan.files[:: -(-len(plan.files) // jobs)]
     assert not load_on_hosts(files, loaded.append, what, hosts)
     per_job = (time.process_time() - planned) / len(files)
