@@ -100,11 +100,11 @@ class BackedUpTables:
         damage = self._damage.get(each.new_name)
         return damage is not None and damage.has_doubted_counters
 
-    def loaded_parts(self, each: ChosenTable, created: Table) -> dict[int, MovedPart]:
-        """Return the rows and indexes to load into a table, by their position in `moved_parts`."""
+    def loaded_parts(self, each: ChosenTable, created: Table) -> list[MovedPart]:
+        """Return the rows and indexes to load into a table."""
         skipped = {index.id for index in self.unreliable(each)}
-        parts = enumerate(moved_parts(each.table, created))
-        return {number: part for number, part in parts if part.old.index_id not in skipped}
+        parts = moved_parts(each.table, created)
+        return [part for part in parts if part.old.index_id not in skipped]
 
     def digests(self) -> dict[TableName, str]:
         """Return a digest for each table that changes with its definition or its files."""

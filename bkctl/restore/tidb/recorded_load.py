@@ -22,7 +22,7 @@ class UnloadedTable(Struct, frozen=True):
 
     chosen: ChosenTable
     created: Table
-    parts: dict[int, MovedPart]
+    parts: list[MovedPart]
     record: TableProgress
 
 
@@ -36,10 +36,10 @@ def load_remaining(
     parts: list[Moving] = []
     loading: dict[int, tuple[TableProgress, Slicing]] = {}
     for each in tables:
-        slicing = Slicing(each.parts.values(), borders)
+        slicing = Slicing(each.parts, borders)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
-        parts += (Moving(each.chosen, each.created, part) for part in each.parts.values())
+        parts += (Moving(each.chosen, each.created, part) for part in each.parts)
 
     def is_loaded(moving: Moving, keys: KeyRange) -> bool:
         record, slicing = loading[moving.made.id]

@@ -158,7 +158,7 @@ class _TableRestore:
         return self._source.digests()
 
     def _slicing(self, each: ChosenTable, created: Table) -> Slicing:
-        return Slicing(self._source.loaded_parts(each, created).values(), self._borders)
+        return Slicing(self._source.loaded_parts(each, created), self._borders)
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
