@@ -170,7 +170,7 @@ class LocalStores(Stores):
         - `allow_minority`: whether to use the newest available Raft log even without a quorum.
         - `elect`: a callback that takes over replica selection, in order to compare the store with
           stores that this object did not open. If it is passed, the attribute `choices` stays None.
-        - `jobs`: how many stores may replay their logs at the same time.
+        - `jobs`: how many stores may replay their logs, or processes read a WAL, at the same time.
 
         Raise UsageError for duplicate stores or stores of different clusters, SourceError for a
         store that cannot be read, and CorruptionError for a corrupt one.
@@ -183,7 +183,7 @@ class LocalStores(Stores):
             for each in combined_store_options(options):
                 self.sources = self.own = (
                     *self.own,
-                    RaftSource(each, is_cancelled, is_led=is_led),
+                    RaftSource(structs.replace(each, jobs=jobs), is_cancelled, is_led=is_led),
                 )
             if is_led:
                 self._replay(jobs)

@@ -132,6 +132,7 @@ class SourceOptions(Struct, frozen=True):
     - `rebuilds`: whether a lost MANIFEST is rebuilt from the SST files. It requires `salvages`.
     - `borrows`: whether lagging replicas take their missing Raft entries from the other stores, as
       they always do with `salvages`.
+    - `jobs`: how many processes may read the WAL of a stopped store.
     """
 
     path: Path
@@ -149,6 +150,7 @@ class SourceOptions(Struct, frozen=True):
     priority: Priority = Priority.AUTO
     rebuilds: bool = False
     borrows: bool = False
+    jobs: int = 1
 
 
 class Source:
@@ -462,6 +464,7 @@ def _pinned(
             rebuilds=options.rebuilds,
             read_limit=options.read_limit,
             priority=options.priority,
+            jobs=options.jobs,
             on_prepared=replayer.prepared,
             on_captured=replayer.captured,
         )

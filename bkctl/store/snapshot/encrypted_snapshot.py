@@ -61,6 +61,7 @@ class EncryptedSnapshot(StoreSnapshot):
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        jobs: int = 1,
         on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
         on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
@@ -87,6 +88,7 @@ class EncryptedSnapshot(StoreSnapshot):
             rebuilds=rebuilds,
             read_limit=read_limit,
             priority=priority,
+            jobs=jobs,
             on_prepared=on_prepared,
             on_captured=on_captured,
         )

@@ -102,6 +102,7 @@ class StoreSnapshot:
         rebuilds: bool = False,
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
+        jobs: int = 1,
         on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
         on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
@@ -117,6 +118,7 @@ class StoreSnapshot:
         - `rebuilds`: whether `salvages` may also rebuild a lost MANIFEST (`manifest_rescue`).
         - `read_limit`: the bytes per second that all readers together may read, or None.
         - `priority`: the CPU and I/O priority of the processes that read the snapshot.
+        - `jobs`: how many processes may read the WAL of a stopped store that has no restrictions.
         - `on_prepared`: is called for a running store when the slow part of the capture is done, so
           that the rest takes milliseconds.
         - `on_captured`: is called at the moment that the snapshot shows, before its directory is
@@ -144,6 +146,7 @@ class StoreSnapshot:
             watch_cancellation(self.folder, is_cancelled)
             policy = ReadPolicy(read_limit, priority.is_low(is_live=self.is_live), self.is_live)
             self._reads = StoreReads(policy, self.folder)
+            self._jobs = jobs if policy == ReadPolicy() else 1
             with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
             rescue: ManifestRescue | None = None
@@ -402,7 +405,13 @@ class StoreSnapshot:
             shutil.rmtree(self.db_dir)
             self.db_dir.mkdir()
         copies = WalCopies(
-            self._layout, self.state, self.db_dir, self._write_file, has_titan=capture.has_titan
+            self._layout,
+            self.state,
+            self.db_dir,
+            self._write_file,
+            has_titan=capture.has_titan,
+            jobs=self._jobs,
+            is_cancelled=self._is_cancelled,
         )
         damage = self.damage if self._salvages else None
         self._logged = copies.copy(

@@ -7,10 +7,10 @@ files (`wal_filter`), and with Titan's blob indexes in the form that RocksDB acc
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, closing
 from pathlib import Path
 
-from bkctl.codec.log import BrokenLogError, write_records
+from bkctl.codec.log import write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.heap import reusing_large_blocks
@@ -30,10 +30,13 @@ from bkctl.store.format.wal_reader import (
 )
 from bkctl.store.format.wal_salvage import GapStart, find_gap, valid_batches
 from bkctl.store.snapshot.open_file import OpenFile
+from bkctl.store.snapshot.wal_filtering import LogFilter, ParallelFilters
 from bkctl.store.titan.log_entries import with_marked_indexes
 
 # Filtering a smaller WAL saves less time than loading NumPy takes.
 _FILTERED_FROM = 1 << 20
+# Starting a subprocess pays off for this much WAL. Each one takes about 100 MiB of memory.
+_JOB_BYTES, _MAX_JOBS = 128 << 20, 4
 # The copies exist until RocksDB has written them again as SST files.
 _SPACE_FACTOR = 2
 _SPACE_CHECK_BYTES = 8 << 20
@@ -67,8 +70,14 @@ class WalCopies:
         write: WriteFile,
         *,
         has_titan: bool,
+        jobs: int,
+        is_cancelled: Callable[[], bool],
     ) -> None:
-        """Prepare to copy the WAL that belongs to `state` into `db_dir`, using `write`."""
+        """Prepare to copy the WAL that belongs to `state` into `db_dir`, using `write`.
+
+        With several `jobs`, subprocesses may read a large WAL, without any restrictions.
+        """
+        self._jobs, self._is_cancelled = jobs, is_cancelled
         self._layout, self._state, self._db_dir = layout, state, db_dir
         self._write, self._has_titan = write, has_titan
         self._copied = self._checked = 0
@@ -94,15 +103,13 @@ class WalCopies:
         self._require_space(sum(unflushed), max(unflushed, default=0))
         # A Raft log has one column family, and its reader needs the batches as they were written.
         filters = len(self._state.families) > 1 and sum(log.size for log in logs) >= _FILTERED_FROM
-        found: list[WalSummary] = []
-        with reusing_large_blocks() if filters else nullcontext():
+        if filters:
+            found = self._copy_filtered(logs, files, salvages=damage is not None)
+        else:
+            found = []
             for log, file in zip(logs, files, strict=True):
                 progress = WalProgress()
-                if filters:
-                    batches = self._unflushed(log, file, progress, salvages=damage is not None)
-                    self._put(log, batches)
-                else:
-                    self._put(log, map(self._marked, valid_prefix(file, log.number, progress)))
+                self._put(log, map(self._marked, valid_prefix(file, log.number, progress)))
                 found.append(progress.summary)
         self._check_fit()
         try:
@@ -178,27 +185,33 @@ class WalCopies:
         families = self._state.family_logs
         return {each.id: each.name for each in families if each.log_number > log.number}
 
-    def _unflushed(
-        self, log: OpenLog, file: OpenFile, progress: WalProgress, *, salvages: bool
-    ) -> Iterator[bytes]:
-        # Imported late because they load NumPy.
-        from bkctl.store.format.wal_chunks import read_chunks
-        from bkctl.store.format.wal_filter import unflushed_batches
+    def _copy_filtered(
+        self, logs: Sequence[OpenLog], files: Sequence[OpenFile], *, salvages: bool
+    ) -> list[WalSummary]:
+        """Copy the unflushed writes of each WAL file, and return the summaries of the files."""
+        filters = [self._filter_of(log, salvages=salvages) for log in logs]
+        jobs = min(self._jobs, _MAX_JOBS, len(logs), sum(log.size for log in logs) // _JOB_BYTES)
+        found = []
+        with ExitStack() as stack:
+            if jobs > 1 and all(file.key is None for file in files):
+                pairs = list(zip(filters, files, strict=True))
+                parallel = ParallelFilters(pairs, jobs, self._is_cancelled)
+                readers = [stack.enter_context(closing(parallel)).next_batches] * len(logs)
+            else:
+                stack.enter_context(reusing_large_blocks())
+                readers = [each.batches for each in filters]
+            for log, file, read in zip(logs, files, readers, strict=True):
+                progress = WalProgress()
+                self._put(log, read(file, progress))
+                found.append(progress.summary)
+        return found
 
+    def _filter_of(self, log: OpenLog, *, salvages: bool) -> LogFilter:
         flushed = self._flushed(log)
         # An incremental backup finds changes by the sequence numbers of this column family.
         # A rebuilt MANIFEST may place an ingested file right after a write that is replayed again.
         is_exact = salvages or FAMILY not in flushed.values()
-        try:
-            for chunk in read_chunks(file, log.number):
-                if len(chunk.starts):
-                    sequences = chunk.sequences
-                    ends = sequences + chunk.counts
-                    progress.note(int(sequences[0]), int(ends[-1]), int(ends.max()) - 1)
-                progress.reach(chunk.file_end)
-                yield from unflushed_batches(chunk, flushed, self._marked, keeps_sequences=is_exact)
-        except BrokenLogError as e:
-            progress.stop(e, file, log.number)
+        return LogFilter(log.number, tuple(flushed), is_exact, self._has_titan)
 
     def _marked(self, batch: bytes) -> bytes:
         return (with_marked_indexes(batch) if self._has_titan else None) or batch

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 import struct
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from rocksdict import Options, Rdict, WriteBatch
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, write_records
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.process.helper import Helper
 from bkctl.store.datadir.layout import locate
 from bkctl.store.format import wal_chunks, wal_filter, wal_writes
 from bkctl.store.format.wal_chunks import read_chunks
@@ -238,6 +241,48 @@ def test_a_snapshot_has_all_writes_and_no_copy_of_flushed_ones(seed, tmp_path, m
         assert source.last_sequence == db.latest_sequence_number()
     handles.clear()
     db.close()
+
+
+@pytest.mark.thorough
+def test_subprocesses_make_the_same_copies_and_find_the_same_damage(tmp_path, monkeypatch) -> None:
+    for name in ("_FILTERED_FROM", "_JOB_BYTES"):
+        monkeypatch.setattr(wal_copies, name, 1)
+    rng, db = random.Random(1), open_store(tmp_path / "db")
+    handles = [db.get_column_family_handle(name) for name in FAMILIES]
+    for number in range(1, 1100):
+        batch = WriteBatch(raw_mode=True)
+        batch.put(b"k%d" % number, rng.randbytes(200), handles[number % 4])
+        db.write(batch)
+        if number % 200 == 0:  # too seldom for a compaction, which would disturb the copy
+            db.get_column_family(FAMILIES[number // 200 % 3]).flush(True)
+    shutil.copytree(tmp_path / "db", tmp_path / "stopped")
+    handles.clear()
+    db.close()
+    started, start = [], Helper.start
+
+    def noting(helper: Helper) -> None:
+        started.append(helper)
+        start(helper)
+
+    def copies(**options) -> tuple[dict[str, bytes], int]:
+        started.clear()
+        with StoreSnapshot(locate(tmp_path / "stopped"), **options) as view:
+            logs = {log.name: log.read_bytes() for log in view.db_dir.glob("*.log")}
+        return logs, len(set(started))
+
+    monkeypatch.setattr(Helper, "start", noting)
+    expected, _ = copies()
+    assert len(expected) > 4
+    assert copies(jobs=2) == (expected, 2)
+    assert copies(jobs=2, read_limit=1 << 30) == (expected, 0)
+    damaged = tmp_path / "stopped" / sorted(expected)[2]
+    damaged.write_bytes(damaged.read_bytes().replace(b"k501", b"k5o1"))
+    errors = []
+    for jobs in (1, 2):
+        with pytest.raises(CorruptionError, match=damaged.name) as error:
+            copies(jobs=jobs)
+        errors.append(str(error.value))
+    assert errors[0] == errors[1]
 
 
 def test_salvaging_keeps_all_sequence_numbers(tmp_path, monkeypatch) -> None:

@@ -1,0 +1,145 @@
+"""Read WAL files without their flushed writes, in this process or in several subprocesses.
+
+Each subprocess filters one file at a time, while the caller takes the results in file order.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from bkctl.codec.log import BrokenLogError
+from bkctl.errors import CancelledError, WorkerDiedError
+from bkctl.process.heap import keep_memory
+from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.store.datadir.open_and_link import reading
+from bkctl.store.format.wal_reader import WalProgress, WalSummary
+from bkctl.store.snapshot.open_file import OpenFile
+from bkctl.store.titan.log_entries import with_marked_indexes
+
+# A subprocess waits for the caller once it holds this many bytes of results.
+_HELD_BYTES = 16 << 20
+
+
+class LogFilter(Struct, frozen=True):
+    """The writes to remove from the WAL file `number`: those of the column families `flushed`.
+
+    With `is_exact`, the other writes keep their sequence numbers.
+    """
+
+    number: int
+    flushed: tuple[int, ...]
+    is_exact: bool
+    has_titan: bool
+
+    def batches(self, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
+        """Yield the remaining write batches up to any corruption, and summarize the file."""
+        # Imported late because they load NumPy.
+        from bkctl.store.format.wal_chunks import read_chunks
+        from bkctl.store.format.wal_filter import unflushed_batches
+
+        try:
+            for chunk in read_chunks(file, self.number):
+                if len(chunk.starts):
+                    sequences = chunk.sequences
+                    ends = sequences + chunk.counts
+                    progress.note(int(sequences[0]), int(ends[-1]), int(ends.max()) - 1)
+                progress.reach(chunk.file_end)
+                yield from unflushed_batches(
+                    chunk, self.flushed, self._marked, keeps_sequences=self.is_exact
+                )
+        except BrokenLogError as e:
+            progress.stop(e, file, self.number)
+
+    def _marked(self, batch: bytes) -> bytes:
+        return (with_marked_indexes(batch) if self.has_titan else None) or batch
+
+
+class _Request(Struct, frozen=True):
+    """A request to filter the first `size` bytes of the file `path`, which is open as `link`."""
+
+    log_filter: LogFilter
+    path: Path
+    link: str
+    size: int
+
+
+_Answer = list[bytes] | WalSummary
+
+
+class ParallelFilters:
+    """Filters plaintext WAL files in `jobs` subprocesses, which ignore the store's read policy."""
+
+    def __init__(
+        self,
+        logs: Sequence[tuple[LogFilter, OpenFile]],
+        jobs: int,
+        is_cancelled: Callable[[], bool],
+    ) -> None:
+        """Prepare to filter `logs`. Call `next_batches` once for each, and then `close`."""
+        self._is_cancelled = is_cancelled
+        self._waiting = deque(logs)
+        self._helpers = [Helper(_make, "wal", is_cancelled) for _ in range(min(jobs, len(logs)))]
+        self._idle = list(self._helpers)
+        self._running: deque[tuple[Helper, Iterator[_Answer]]] = deque()
+
+    def next_batches(self, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
+        """Do as `LogFilter.batches` does for the next file, after the previous one has ended."""
+        try:
+            self._start_idle()
+            helper, answers = self._running.popleft()
+            for answer in answers:
+                if self._is_cancelled():
+                    raise CancelledError(0)
+                if isinstance(answer, WalSummary):
+                    progress.summary = answer
+                else:
+                    yield from answer
+            self._idle.append(helper)
+        except HelperDiedError as e:
+            raise WorkerDiedError(
+                f"{file.path.parent}: a process that reads the write-ahead log ended "
+                f"unexpectedly: {e}"
+            ) from None
+
+    def close(self) -> None:
+        """Stop the subprocesses."""
+        for helper in self._helpers:
+            helper.close()
+
+    def _start_idle(self) -> None:
+        while self._idle and self._waiting:
+            helper, (log_filter, file) = self._idle.pop(), self._waiting.popleft()
+            link = f"/proc/{os.getpid()}/fd/{file.descriptor}"
+            answers = helper.ask(_Request(log_filter, file.path, link, file.size))
+            next(answers)  # This sends the request; the first answer is empty.
+            self._running.append((helper, answers))
+
+
+def _make() -> Callable[[_Request], Iterator[_Answer]]:
+    keep_memory()
+    return _filter_file
+
+
+def _filter_file(request: _Request) -> Iterator[_Answer]:
+    held: list[bytes] = []
+    size, progress = 0, WalProgress()
+    yield []
+    with reading(request.path):
+        descriptor = os.open(request.link, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        file = OpenFile(request.path, descriptor, request.size, None, os.pread)
+        for batch in request.log_filter.batches(file, progress):
+            held.append(batch)
+            size += len(batch)
+            if size >= _HELD_BYTES:
+                yield held
+                held, size = [], 0
+    finally:
+        os.close(descriptor)
+    yield held
+    yield progress.summary
