@@ -1,4 +1,4 @@
-"""`bkctl restore --topology`: selects the target cluster's hosts, and reports the data's way."""
+"""`bkctl restore --topology`: selects the target cluster's hosts, its PD and its certificates."""
 
 from __future__ import annotations
 
@@ -10,13 +10,10 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.topology import with_tiup_certificates
 from bkctl.errors import UsageError
-from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
     from bkctl.commands.restore.options import RestoreOptions
-    from bkctl.source.model.read_place import ReadPlace
     from bkctl.source.topology.executor import RemoteCluster
-    from bkctl.ui.terminal.output import Page
 
 
 def with_target_hosts(
@@ -49,10 +46,3 @@ def with_target_hosts(
         raise UsageError(f"{remote.topology.path} lists no PD; specify the cluster's --pd")
     tls = with_tiup_certificates(remote.topology, options.tls)
     return replace(options, cluster=replace(options.cluster, pd=pd), tls=tls), remote
-
-
-def print_route(page: Page, route: ReadPlace) -> None:
-    """Print the line of a restore's report that says which way the data takes."""
-    way = format_count(len(route.hosts), "host") if route.hosts else "this machine"
-    also = ", and this machine" if route.hosts and route.reason else ""
-    page.line(f"  through {way}{also}" + (f", because {route.reason}" if route.reason else ""))

@@ -12,14 +12,14 @@ from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.restore import damage_report, hosts
+from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.metrics.outcome import Failure
-from bkctl.ui.reports.read_places import read_place_fields
+from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -311,7 +311,7 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         split = "to be split" if dry_run else "split"
         more = f", {split} at {format_count(result.borders, 'key')}" if result.borders else ""
         page.line(f"  regions {result.regions:,}{more}")
-        hosts.print_route(page, result.route)
+        page.line(f"  {route_line(result.route)}")
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")

@@ -10,13 +10,13 @@ import typer
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
-from bkctl.commands.restore import damage_report, hosts
+from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
-from bkctl.ui.reports.read_places import read_place_fields
+from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -177,7 +177,7 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     if result.taken_up:
         page.line(f"  resumed {format_size(result.taken_up)} were restored by an earlier run")
     if result.cluster_id:
-        hosts.print_route(page, result.route)
+        page.line(f"  {route_line(result.route)}")
     damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [

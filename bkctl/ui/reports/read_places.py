@@ -32,3 +32,10 @@ def read_place_lines(place: ReadPlace | None) -> Iterator[str]:
         yield f"read on {format_count(len(place.hosts), 'host')}: {names}{more}"
     if place is not None and place.reason:
         yield f"{'also ' if place.hosts else ''}read on this machine, because {place.reason}"
+
+
+def route_line(place: ReadPlace) -> str:
+    """Return the line of a restore's report that says which way the data takes."""
+    way = format_count(len(place.hosts), "host") if place.hosts else "this machine"
+    also = ", and this machine" if place.hosts and place.reason else ""
+    return f"through {way}{also}" + (f", because {place.reason}" if place.reason else "")
