@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
@@ -34,7 +35,7 @@ def split_and_scatter(
     step = keys_per_scattered_region(len(keys), count)
     region_ids = split_regions(stores, keys[::step])
     if count > 1:
-        _scatter_regions(stores.pd, region_ids, warn)
+        _scatter_regions(stores.pd, region_ids, count, warn)
     # An upload to a replica that has moved would be wasted.
     stores.forget_regions()
     if step > 1:
@@ -78,15 +79,17 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
     return list(region_ids)
 
 
-def _scatter_regions(pd: PdClient, region_ids: Sequence[int], warn: Callable[[str], None]) -> None:
-    """Have PD spread Regions evenly over the stores, and ask again for those that it refuses.
+def _scatter_regions(
+    pd: PdClient, region_ids: Sequence[int], stores: int, warn: Callable[[str], None]
+) -> None:
+    """Have PD spread Regions evenly over the `stores`, and ask again for those that it refuses.
 
     A failure is only reported to `warn`, because data can be ingested without this step.
     """
     left = region_ids
     try:
         for _ in range(_SCATTER_ROUNDS):
-            if not left or not (left := _scatter_once(pd, left, f"bkctl-{region_ids[0]}")):
+            if not left or not (left := _scatter_once(pd, left, f"bkctl-{region_ids[0]}", stores)):
                 return
             pd.wait(_LOOK_SECONDS)
         problem = f"PD did not move {len(left):,} of {len(region_ids):,}"
@@ -98,14 +101,16 @@ def _scatter_regions(pd: PdClient, region_ids: Sequence[int], warn: Callable[[st
     )
 
 
-def _scatter_once(pd: PdClient, region_ids: Sequence[int], group: str) -> list[int]:
+def _scatter_once(pd: PdClient, region_ids: Sequence[int], group: str, stores: int) -> list[int]:
     """Scatter Regions, wait for them to move, and return those that may not have been scattered.
 
     Raise ClusterError if a Region takes longer than `_MOVING_SECONDS`.
     """
     doubtful: set[int] = set()
-    for first in range(0, len(region_ids), _AT_ONCE):
-        batch = region_ids[first : first + _AT_ONCE]
+    remaining = iter(region_ids)
+    # PD evens out the number of Regions, in random order within a request. Adjacent Regions have
+    # similar sizes, so small requests even out the bytes too. PD is slow to refuse a request.
+    while batch := list(islice(remaining, _AT_ONCE if doubtful else min(stores, _AT_ONCE))):
         # Only recent versions of PD say which Regions they have refused.
         doubtful.update(() if pd.scatter(batch, group) else batch)
     left = []

@@ -32,13 +32,14 @@ def test_regions_that_pd_refuses_are_scattered_later(tmp_path, monkeypatch):
     with Cluster(tmp_path, stores=2, replicas=1) as cluster, PdClient(cluster.pd_address) as pd:
         scatter = pd.scatter
 
-        def accept_four(region_ids, group):
+        def refuse_at_first(region_ids, group):
             asked.append(len(region_ids))
-            return scatter(region_ids[:4], group) and len(region_ids) <= 4
+            accepted = region_ids[1:] if len(asked) in (2, 3) else region_ids
+            return scatter(accepted, group) and accepted == region_ids
 
-        monkeypatch.setattr(pd, "scatter", accept_four)
+        monkeypatch.setattr(pd, "scatter", refuse_at_first)
         splitting.split_and_scatter(StoreClient(pd), keys, warnings.append)
-        assert (asked, warnings) == ([10, 6, 2], [])
+        assert (asked, warnings) == ([2, 2, 6, 2], [])
         assert sorted(cluster.placement.scattered) == sorted(e.id for e in pd.scan_regions(b""))
 
         monkeypatch.setattr(pd, "scatter", lambda region_ids, group: False)
