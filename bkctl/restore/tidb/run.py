@@ -78,7 +78,9 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         return run.result(started_at)
 
 
-def restore_tables(request: TablesRequest, warn: Warn, advance: Advance) -> TablesResult:
+def restore_tables(
+    request: TablesRequest, warn: Warn, advance: Advance = lambda progress: None
+) -> TablesResult:
     """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
     Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
