@@ -1,4 +1,4 @@
-"""Tells the user how to continue a restore into a cluster that has failed."""
+"""Advises the user how to continue a failed restore into a cluster."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from bkctl.tikv.tikv import StoreClient
 def adopt_objects(
     tables: NewTables, records: Mapping[TableName, TableProgress], found: Mapping[TableName, Table]
 ) -> None:
-    """Tell `tables` which of the objects `found` in the cluster an earlier run has created."""
+    """Record in `tables` which of the objects `found` in the cluster an earlier run created."""
     for each in tables.remaining:
         record, final = records[each.new_name], found.get(each.new_name)
         if final is not None and _is_own(each, record, final):

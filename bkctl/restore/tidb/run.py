@@ -84,7 +84,7 @@ def restore_tables(
     """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
     Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
-    that case `warn` is told how to resume the restore, or to remove the incomplete tables.
+    that case `warn` receives advice on resuming the restore, or removing the incomplete tables.
     """
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
