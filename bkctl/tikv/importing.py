@@ -12,7 +12,9 @@ Source: TiKV's src/import/sst_service.rs, and handle_ingest_sst in components/ra
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 import uuid
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -30,7 +32,7 @@ from bkctl.sst.write.add_properties import FileTail
 from bkctl.tikv.deadline import Deadline, RetryCause
 from bkctl.tikv.pd import StoreInfo, describe_rpc_error
 from bkctl.tikv.refusals import RegionRefusedError
-from bkctl.tikv.tikv import StoreClient
+from bkctl.tikv.tikv import Services, StoreClient
 
 MODE_SECONDS = 600
 """A store leaves import mode by itself after this time (import.import-mode-timeout)."""
@@ -43,6 +45,14 @@ _UPLOADS = 4
 _SLOWEST = 1 << 20
 _MODE_TRY_SECONDS = 5.0
 _LOOK_SECONDS = 0.25
+
+Guard = Callable[[], float]
+"""Returns the monotonic time until which this process may write, or raises BkctlError."""
+
+
+def unguarded() -> float:
+    """Allow writing at any time."""
+    return math.inf
 
 
 class SstPart(Struct, frozen=True):
@@ -77,14 +87,21 @@ class Importer:
     The callback `take` lets the caller throttle uploaded bytes: it receives the size of each chunk
     before the chunk is sent. Each file counts once, even if it is uploaded again to another replica
     or in a retry. The time in `take` counts against no time limit.
+
+    `guard` is called before each ingest request, which then times out at the time that it returns.
     """
 
     def __init__(
-        self, stores: StoreClient, api_version: int, take: Callable[[int], None] | None = None
+        self,
+        stores: StoreClient,
+        api_version: int,
+        take: Callable[[int], None] | None = None,
+        guard: Guard = unguarded,
     ) -> None:
         self._stores = stores
         self._api_version = api_version
         self._take = take
+        self._guard = guard
 
     def put(self, region: Region, part: SstPart, deadline: Deadline) -> None:
         """Upload and ingest a file whose keys are all in `region`, retrying until `deadline`.
@@ -98,9 +115,7 @@ class Importer:
         while True:
             request = import_service_pb2.MultiIngestRequest(ssts=[meta])
             try:
-                self._stores.try_region(
-                    region, lambda store: store.importer.MultiIngest, request, _INGEST_SECONDS
-                )
+                self._stores.try_region(region, self._ingest_call, request, _INGEST_SECONDS)
                 return
             except RegionRefusedError as e:
                 if e.is_changed:
@@ -110,6 +125,15 @@ class Importer:
                 if (now.id, now.epoch) != (region.id, region.epoch):
                     raise RegionRefusedError(str(e), RetryCause.MOVED, is_changed=True) from None
                 region = now
+
+    def _ingest_call(self, store: Services) -> Any:
+        """Return the RPC that ingests. It asks the guard last, because a lookup can take long."""
+
+        def call(request: import_service_pb2.MultiIngestRequest, timeout: float) -> Any:
+            left = self._guard() - time.monotonic()
+            return store.importer.MultiIngest(request, timeout=max(0.0, min(timeout, left)))
+
+        return call
 
     def _build_sst_meta(self, region: Region, part: SstPart) -> import_sstpb_pb2.SSTMeta:
         crc32 = length = 0

@@ -25,6 +25,8 @@ from bkctl.tikv.deadline import Deadline, RetryCause
 from bkctl.tikv.messages import read_region
 
 if TYPE_CHECKING:
+    import grpc
+
     from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
 DEADLINE_SECONDS = 30.0
@@ -43,6 +45,7 @@ class _Answer(Protocol):
 
 
 _A = TypeVar("_A", bound=_Answer)
+_T = TypeVar("_T")
 
 
 class Scattering(Enum):
@@ -309,28 +312,38 @@ class PdClient:
         *,
         return_errors: bool = False,
     ) -> _A:
+        """Do as `ask_leader` does, with a PD stub.
+
+        A response that reports an error is retried too, unless `return_errors` is set.
+        """
+        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
+
+        deadline = deadline or self.deadline()
+        while True:
+            answer = self.ask_leader(lambda to, timeout: send(PDStub(to), timeout), deadline)
+            if return_errors or not answer.header.HasField("error"):
+                return answer
+            problem = f"PD at {self._leader} rejected the request: {answer.header.error.message}"
+            deadline.wait(RetryCause.UNREACHABLE, problem)
+            self._find_leader(deadline)
+
+    def ask_leader(
+        self, send: Callable[[grpc.Channel, float], _T], deadline: Deadline | None = None
+    ) -> _T:
         """Send a request to the PD leader, with retries, and return the response.
 
-        The callback `send` performs the RPC, given a PD stub and a timeout. A response that reports
-        an error is retried too, unless `return_errors` is set.
+        The callback `send` performs the RPC, given the leader's channel and a timeout.
         """
         import grpc
-
-        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
         deadline = deadline or self.deadline()
         while True:
             leader = self._leader
             try:
-                stub = PDStub(self._channels.to(leader))
-                answer = send(stub, min(_TRY_SECONDS, max(deadline.left, 0.1)))
+                return send(self._channels.to(leader), min(_TRY_SECONDS, max(deadline.left, 0.1)))
             except grpc.RpcError as e:
                 refused = self._channels.tls_problem(leader, min(_TLS_SECONDS, deadline.left))
                 problem = f"PD at {leader} does not answer ({refused or describe_rpc_error(e)})"
-            else:
-                if return_errors or not answer.header.HasField("error"):
-                    return answer
-                problem = f"PD at {leader} rejected the request: {answer.header.error.message}"
             deadline.wait(RetryCause.UNREACHABLE, problem)
             self._find_leader(deadline)
 

@@ -12,6 +12,7 @@ Up to bkctl 0.10, the file had the line `begun`, and then a line `NUMBER SHA-256
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import threading
@@ -83,9 +84,10 @@ class Subject(Struct, frozen=True):
     description: str
 
 
-class _Stored(Struct, frozen=True):
+class _Stored(Struct, frozen=True, omit_defaults=True):
     subject: Subject
     state: msgspec.Raw
+    lease: int = 0
 
 
 class Checkpoint(Generic[_State]):
@@ -94,6 +96,8 @@ class Checkpoint(Generic[_State]):
     `state` is what an earlier run has recorded, or what was passed to `begin`. It is None if there
     is nothing to resume. Unless the checkpoint `is_kept`, nothing is stored. With `on_failure`, a
     failure of the storage is passed to it instead of being raised.
+
+    `lease` is the lease in PD under which hosts may be writing, or 0. It is stored with the state.
     """
 
     def __init__(
@@ -112,6 +116,7 @@ class Checkpoint(Generic[_State]):
         self._is_changed = False
         self.is_kept = not storage.discards
         self.state: _State | None = None
+        self.lease = 0
 
     def read(self, kind: type[_State]) -> bool:
         """Set `state` to the stored one, if any. Return False if that cannot be parsed."""
@@ -119,7 +124,9 @@ class Checkpoint(Generic[_State]):
         with self._storing(), suppress(NotFoundError):
             content = self._storage.read(self._name, _MAX_BYTES)
         try:
-            self.state = msgspec.json.decode(_unpack(content).state, type=kind) if content else None
+            if content:
+                stored = _unpack(content)
+                self.state, self.lease = msgspec.json.decode(stored.state, type=kind), stored.lease
         except (msgspec.MsgspecError, ValueError):
             return False
         return True
@@ -158,10 +165,17 @@ class Checkpoint(Generic[_State]):
             started_at = time.monotonic()
             with self._storing():
                 self._lock.check()
-                self._storage.write(self._name, _pack(self._subject, self.state))
+                self._storage.write(self._name, _pack(self._subject, self.state, self.lease))
             now = time.monotonic()
             self._next_save = now + max(self._pause, _PATIENCE * (now - started_at))
             self._is_changed = False
+
+    def guard(self) -> float:
+        """Act as the `Guard` of an importer: raise StorageError if another run has taken over."""
+        assert self._lock is not None
+        with self._storing():
+            self._lock.check()
+        return math.inf
 
     def flush(self) -> None:
         """Store `state` if it has changed since the last save."""
@@ -203,8 +217,8 @@ class Checkpoint(Generic[_State]):
                             yield subject.description
 
 
-def _pack(subject: Subject, state: object) -> bytes:
-    line = msgspec.json.encode(_Stored(subject, msgspec.Raw(msgspec.json.encode(state))))
+def _pack(subject: Subject, state: object, lease: int) -> bytes:
+    line = msgspec.json.encode(_Stored(subject, msgspec.Raw(msgspec.json.encode(state)), lease))
     return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
 
 
@@ -311,8 +325,8 @@ class RestoreCheckpoint:
         )
 
     def __enter__(self) -> RestoreCheckpoint:
-        self._stored = self._opening.__enter__()
-        self._files = self._stored.state or Numbers()
+        self.stored = self._opening.__enter__()
+        self._files = self.stored.state or Numbers()
         self._earlier = Numbers([*self._files.bounds])
         return self
 
@@ -322,11 +336,11 @@ class RestoreCheckpoint:
     @property
     def is_started(self) -> bool:
         """Whether an attempt at this restore started writing to the cluster."""
-        return self._stored.state is not None
+        return self.stored.state is not None
 
     def missing_error(self) -> UsageError:
         """Return the error for `--resume` if the restore has not been started."""
-        return self._stored.missing_error()
+        return self.stored.missing_error()
 
     def has(self, planned: PlannedFile) -> bool:
         """Return whether an earlier attempt at this restore ingested this file completely."""
@@ -334,21 +348,21 @@ class RestoreCheckpoint:
 
     def add(self, planned: PlannedFile) -> None:
         """Record that a file has been ingested."""
-        with self._stored.changing():
+        with self.stored.changing():
             self._files.add(planned.number)
 
     def flush(self) -> None:
         """Store the latest files now."""
-        self._stored.flush()
+        self.stored.flush()
 
     def begin(self) -> None:
         """Forget all files, and record that the restore has started writing data."""
         self._files, self._earlier = Numbers(), Numbers()
-        self._stored.begin(self._files)
+        self.stored.begin(self._files)
 
     def finish(self) -> None:
         """Delete the checkpoint, because there is nothing left to resume."""
-        self._stored.finish()
+        self.stored.finish()
 
 
 def _digest(cluster_id: int, plan: RestorePlan) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from bkctl.errors import BkctlError, ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.shortage import describe_failure
+from bkctl.restore.cluster.fencing import writable_until
 from bkctl.restore.cluster.ingest import Loader, loader_for
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.security import SentTls
@@ -52,10 +53,14 @@ class Host(Struct, frozen=True):
 
 
 class HostJob(Struct, frozen=True):
-    """A call of `work(host, argument)`. The pool adapts `storage` and sets `work_dir`."""
+    """A call of `work(host, argument)`. The pool adapts `storage` and sets `work_dir`.
+
+    The job can ingest data only until its `lease` in PD expires.
+    """
 
     storage: StorageSpec
     target: Target
+    lease: int
     work: Callable[[Host, Any], Any]
     argument: Any
     work_dir: Path | None = None
@@ -71,7 +76,7 @@ def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], 
             folder = tempfile.TemporaryDirectory(dir=job.work_dir)
         # Requests to the storage and to the cluster have their own time limits.
         with folder, heartbeat.waiting():
-            loader = _loader(job.target, job.work_dir)
+            loader = _loader(job.target, job.lease, job.work_dir)
             emit(job.work(Host(_storage.get(job.storage), loader, Path(folder.name)), job.argument))
     except BkctlError as e:
         emit(Refused.of(e))
@@ -85,8 +90,10 @@ def check_target(target: Target) -> None:
 
 
 @lru_cache(maxsize=1)
-def _loader(target: Target, work_dir: Path) -> Loader:
-    return loader_for(_connect(target), target.layout, work_dir, target.rate_limit, target.deadline)
+def _loader(target: Target, lease: int, work_dir: Path) -> Loader:
+    stores = _connect(target)
+    guard = partial(writable_until, stores.pd, lease)
+    return loader_for(stores, target.layout, work_dir, target.rate_limit, target.deadline, guard)
 
 
 @lru_cache(maxsize=1)

@@ -7,13 +7,12 @@ host with a replica if possible, so that one of the uploads does not cross the n
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process.events import Routine
 from bkctl.process.pool import Emitted, JobLost
+from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
@@ -23,7 +22,6 @@ from bkctl.source.dask.messages import Refused
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.source.topology.backup_hosts import chain_samples
-from bkctl.source.topology.protocol import SILENCE_SECONDS
 from bkctl.tikv.tikv import StoreClient
 
 if TYPE_CHECKING:
@@ -31,8 +29,6 @@ if TYPE_CHECKING:
 
 # Items share a job until it has this many bytes or items, because each job has a fixed cost.
 _JOB_BYTES, _JOB_ITEMS = 512 << 10, 64
-# A host that is cut off from this machine has stopped its workers after this long.
-_OUTLIVING_SECONDS = SILENCE_SECONDS + 15
 _A = TypeVar("_A")
 _R = TypeVar("_R")
 
@@ -46,10 +42,10 @@ class HostWork:
         pool: HostPool,
         stores: StoreClient,
         layout: Layout,
-        warn: Callable[[str], None],
+        fence: Fence,
     ) -> None:
         self._request, self._pool, self._stores, self._layout = request, pool, stores, layout
-        self._warn = warn
+        self._fence = fence
         self._tls = SentTls(pem=request.tls.read()) if request.tls else None
 
     @property
@@ -68,15 +64,23 @@ class HostWork:
 
         A job is a raw user key in the cluster, near which it runs, and the argument. Results come
         in any order. An error of a job is raised. If the iteration ends early, the hosts' workers
-        are stopped, so that nothing is written afterwards.
+        are stopped. Otherwise, no job can write afterwards, even on a host that was lost.
         """
-        pool, storage, left = self._pool, self._request.what.storage, iter(jobs)
-        target = self.target
+        lost_before = self._pool.lost_jobs
+        with self._fence.leased() as lease:
+            yield from self._run(work, iter(jobs), lease)
+        if self._pool.lost_jobs > lost_before:
+            self._fence.expire("the lost host's workers")
+
+    def _run(
+        self, work: Callable[[Host, _A], _R], jobs: Iterator[tuple[bytes, _A]], lease: int
+    ) -> Iterator[tuple[_A, _R]]:
+        pool, storage, target = self._pool, self._request.what.storage, self.target
         addresses = {store.id: store.address for store in self._stores.pd.stores()}
         try:
             while True:
-                while pool.has_room and (job := next(left, None)) is not None:
-                    own = HostJob(storage, target, work, job[1])
+                while pool.has_room and (job := next(jobs, None)) is not None:
+                    own = HostJob(storage, target, lease, work, job[1])
                     peers = self._stores.region_of(job[0]).peers
                     near = [
                         addresses[each.store_id] for each in peers if each.store_id in addresses
@@ -93,14 +97,6 @@ class HostWork:
         finally:
             if pool.busy:
                 pool.close()
-        self._outwait_lost_hosts()
-
-    def _outwait_lost_hosts(self) -> None:
-        """Wait until no lost host can still ingest data, which would replace what comes next."""
-        lost_at = self._pool.cut_off_at
-        if lost_at is not None and (left := lost_at + _OUTLIVING_SECONDS - time.monotonic()) > 0:
-            self._warn(Routine(f"waiting {left:.0f} s until the lost host's workers have stopped"))
-            self._stores.pd.wait(left)
 
     def _result(self, event: Emitted) -> Any:
         if isinstance(event.event, Refused):
@@ -113,13 +109,14 @@ def choose_route(
     plan: RestorePlan,
     stores: StoreClient,
     layout: Layout,
+    fence: Fence,
     warn: Callable[[str], None],
 ) -> tuple[ReadPlace, HostWork | None]:
     """Return the way that the data takes, and the hosts' workers unless that is this machine."""
     pool = request.hosts
     if pool is None:
         return ReadPlace(), None
-    work, repairs = HostWork(request, pool, stores, layout, warn), plan.repairs
+    work, repairs = HostWork(request, pool, stores, layout, fence), plan.repairs
     if repairs is not None and any(repairs.replacements):
         reason = "only it has the repaired copies of the damaged files"
     elif problem := pool.keep_readers(request.what.storage, chain_samples(plan.loaded.backups)):

@@ -19,7 +19,7 @@ from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.limit import RateLimit, TokenBucket
-from bkctl.tikv.importing import Importer, SstPart
+from bkctl.tikv.importing import Guard, Importer, SstPart, unguarded
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
 
@@ -99,7 +99,12 @@ class Loader(Struct, frozen=True):
 
 
 def loader_for(
-    stores: StoreClient, layout: Layout, folder: Path, rate: int | None, seconds: float
+    stores: StoreClient,
+    layout: Layout,
+    folder: Path,
+    rate: int | None,
+    seconds: float,
+    guard: Guard = unguarded,
 ) -> Loader:
     """Return a `Loader` that uploads up to `rate` bytes per second, and retries for `seconds`.
 
@@ -109,7 +114,7 @@ def loader_for(
     if rate:
         bucket = TokenBucket(RateLimit(rate, folder / "rate"))
         take = partial(bucket.take, is_cancelled=lambda: stores.pd.is_ending)
-    importer = Importer(stores, layout.api_version, take)
+    importer = Importer(stores, layout.api_version, take, guard)
     return Loader(stores, importer, layout.has_plain_keys, seconds)
 
 

@@ -35,6 +35,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
+from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.host_worker import Host
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
@@ -59,6 +60,7 @@ from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
+from bkctl.tikv.importing import Guard
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.release import oldest_release
@@ -118,7 +120,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
             with RestoreCheckpoint(pd.cluster_id, plan, request, None) as journal:
                 run.check(journal)
-                run.choose_route()
+                run.choose_route(Fence(pd, journal.stored, lambda message: None))
                 settings = run.restore_settings(dry_run=True)
                 return replace(run.result(journal, started_at), settings=settings)
 
@@ -148,7 +150,9 @@ def restore_into_cluster(
         run = _ClusterRestore(request, plan, storage, pd, warn)
         journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan, request, warn))
         run.check(journal)
-        run.choose_route()
+        fence = Fence(pd, journal.stored, warn)
+        run.choose_route(fence)
+        fence.expire("the earlier run's workers")
         if not request.resume:
             journal.begin()
         try:
@@ -174,7 +178,7 @@ def restore_into_cluster(
             result = run.read_back(result)
             if result.differences:
                 return result
-        result = replace(result, repair=run.repair_indexes())
+        result = replace(result, repair=run.repair_indexes(journal))
         with interrupts.settling():
             # The journal is kept after a failure, so that `resume` can try the settings again.
             if not result.has_failed_settings:
@@ -258,15 +262,17 @@ class _ClusterRestore:
                 ) from None
             raise
 
-    def choose_route(self) -> None:
+    def choose_route(self, fence: Fence) -> None:
         """Decide whether the hosts load the data, or this machine does."""
         self._route, self._hosts = choose_route(
-            self._request, self._plan, self._stores, self._layout, self._warn
+            self._request, self._plan, self._stores, self._layout, fence, self._warn
         )
 
-    def _loader(self, folder: Path) -> Loader:
+    def _loader(self, folder: Path, guard: Guard) -> Loader:
         request = self._request
-        return loader_for(self._stores, self._layout, folder, request.rate_limit, request.deadline)
+        return loader_for(
+            self._stores, self._layout, folder, request.rate_limit, request.deadline, guard
+        )
 
     def check_again(self) -> None:
         """Raise ClusterError if a TiDB started in the cluster during the restore.
@@ -287,12 +293,12 @@ class _ClusterRestore:
         if self._settings is not None:
             self._settings.disable_ttl(self._layout)
 
-    def repair_indexes(self) -> RepairReport:
+    def repair_indexes(self, journal: RestoreCheckpoint) -> RepairReport:
         """Delete the index entries that point to lost rows, and report on the damaged tables."""
         if self._repair is None:
             return RepairReport()
         with PrivateFolder(_TEMPORARY, self._request.work_dir) as folder:
-            self._repair.remove_dangling_entries(self._loader(folder), folder)
+            self._repair.remove_dangling_entries(self._loader(folder, journal.stored.guard), folder)
         return self._repair.report
 
     def result(
@@ -343,7 +349,7 @@ class _ClusterRestore:
         what = self._request.what
         if self._hosts is not None:
             return load_on_hosts(todo, on_loaded, what, self._hosts)
-        here = Host(self._storage, self._loader(folder), folder)
+        here = Host(self._storage, self._loader(folder, journal.stored.guard), folder)
         return load_here(todo, on_loaded, what, here, inspection)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:

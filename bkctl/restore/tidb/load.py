@@ -31,6 +31,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.tikv.importing import Guard
 from bkctl.tikv.splitting import split_and_scatter
 from bkctl.tikv.tikv import StoreClient
 
@@ -57,12 +58,13 @@ _Span = tuple[Moving, KeyRange]
 
 
 class TableLoader(Struct, frozen=True):
-    """Loads tables with `workers`, which run on the hosts or on this machine."""
+    """Loads tables with `workers`, which run on the hosts, or on this machine under `guard`."""
 
     into: ClusterRequest
     plan: RestorePlan
     stores: StoreClient
     workers: HostWork | RewritePool
+    guard: Guard
     warn: Callable[[str], None]
     advance: Advance
 
@@ -113,7 +115,9 @@ class TableLoader(Struct, frozen=True):
                 LocalSlice(each, into.what.storage, pd.tso(), folder / f"{number:06d}")
                 for number, each in zip(count(), slices)
             )
-            loader = loader_for(self.stores, LAYOUT, folder, into.rate_limit, into.deadline)
+            loader = loader_for(
+                self.stores, LAYOUT, folder, into.rate_limit, into.deadline, self.guard
+            )
             with pd.threads(into.what.jobs, "load") as threads:
                 pool.move(jobs, threads, loader.load_all, on_loaded)
 

@@ -17,7 +17,8 @@ from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import Slicing, Stage, TableProgress, definition_digest
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.ddl import create_statement, quoted
+from bkctl.tidb.schema.sequences import is_unused_copy
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.changed_ranges import ChangeFinder, KeyRange
@@ -46,10 +47,13 @@ def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
         return found.id == record.id
     if each.table.view is not None:
         return found.view is not None and found.view.select == each.table.view.select
-    own, other = each.table.sequence, found.sequence
-    assert own is not None
-    fields = ("start", "min_value", "max_value", "increment", "is_cycle", "comment")
-    return other is not None and all(getattr(own, name) == getattr(other, name) for name in fields)
+    # The run may have died before it recorded the ID. Creating the sequence again loses nothing
+    # if it has the same definition, and nobody has taken a value from it.
+    return (
+        found.sequence is not None
+        and create_statement(found, "") == create_statement(each.table, "")
+        and is_unused_copy(each.table, found)
+    )
 
 
 def _is_unchanged(each: ChosenTable, record: TableProgress, found: Table) -> bool:

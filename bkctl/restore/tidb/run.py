@@ -27,6 +27,7 @@ from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
+from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
 from bkctl.restore.plan import RestorePlan, planning
@@ -130,6 +131,7 @@ class _TableRestore:
                 is_optional=into.checkpoint_storage is None and not into.resume,
             )
         )
+        self._fence = Fence(self._pd, self._checkpoint, self._warn)
         self._use(self._checkpoint.state or self._new_progress())
         self._sizes: dict[TableName, TableSize] = {}
         self._problems: dict[TableName, str] = {}
@@ -179,7 +181,9 @@ class _TableRestore:
         elif into.resume:
             raise self._checkpoint.missing_error()
         self._tables.check_absent()
-        self._route, self._hosts = choose_route(into, self._plan, self._stores, LAYOUT, self._warn)
+        self._route, self._hosts = choose_route(
+            into, self._plan, self._stores, LAYOUT, self._fence, self._warn
+        )
 
     def _check_any_remains(self) -> None:
         """Raise UsageError, with each table's reason, if no selected table can be restored."""
@@ -250,11 +254,14 @@ class _TableRestore:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
         into = self._request.into
         try:
+            self._fence.expire("the earlier run's workers")
             self._begin()
             created = self._create()
             into = replace(into, region_size=self._progress.region_size)
-            workers = self._hosts or movers
-            loader = TableLoader(into, self._plan, self._stores, workers, self._warn, advance)
+            workers, guard = self._hosts or movers, self._checkpoint.guard
+            loader = TableLoader(
+                into, self._plan, self._stores, workers, guard, self._warn, advance
+            )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             self._complete_tables(created)
             interrupts.settle()

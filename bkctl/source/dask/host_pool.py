@@ -52,8 +52,7 @@ class HostPool:
     with a warning. Its `RangeJob`s are reported as lost. Its `StoreJob`s run again elsewhere, so
     their messages arrive only when they end. All methods must be called from one thread.
 
-    `cut_off_at` is the monotonic time at which the connection to a host with jobs was last lost.
-    Those jobs may still be running there.
+    `lost_jobs` counts the jobs that were started again. They may still be running on the lost host.
     """
 
     def __init__(
@@ -74,7 +73,7 @@ class HostPool:
         self._attempts: dict[int, _Attempts] = {}
         self._readable: set[StorageSpec] = set()
         self._stopped_at: float | None = None
-        self.cut_off_at: float | None = None
+        self.lost_jobs = 0
         self._agents: list[RemoteAgent] = []
         scheduler.look()
         pairs = [(s, w) for s in stores for w in scheduler.workers if s.id in w.slots]
@@ -273,8 +272,6 @@ class HostPool:
         self._sent.receive(seconds, events, lose)
         present = self._scheduler.present
         for agent in [each for each in self._agents if each.worker.address not in present]:
-            if self._sent.running_on(agent):
-                self.cut_off_at = time.monotonic()
             lose(agent, "the connection to its host was lost")
         return events
 
@@ -290,6 +287,7 @@ class HostPool:
         attempts.lost += 1
         is_host_lost = isinstance(event, JobLost) and event.again is Again.ALL
         if is_host_lost and attempts.lost < _ATTEMPTS and self._stopped_at is None:
+            self.lost_jobs += 1
             attempts.messages.clear()
             self._queue.add(event.job)
         else:

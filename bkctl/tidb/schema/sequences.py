@@ -43,6 +43,24 @@ def restart_statements(table: Table, name: str) -> list[str]:
     return statements
 
 
+def is_unused_copy(table: Table, found: Table) -> bool:
+    """Return whether a sequence with the definition of `table` has given no value to a user.
+
+    That is so if it stands where CREATE SEQUENCE or one of the `restart_statements` leaves it.
+    """
+    assert table.sequence is not None
+    sequence, last = table.sequence, last_value(found)
+    step = 1 if sequence.increment > 0 else -1
+    wraps = _counts_from_bound(table, sequence)
+    if (found.sequence_round or 0) > wraps:
+        return False
+    bound, end = (sequence.min_value, sequence.max_value)[::step]
+    if wraps and found.sequence_round:
+        cached = sequence.cache_value if sequence.has_cache else 1
+        return last == last_value(table) or abs(last - bound) < cached * abs(sequence.increment)
+    return last in (sequence.start - step, end if wraps else last_value(table))
+
+
 def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
     """Return whether a CYCLE sequence has wrapped around to values that its START would never give.
 

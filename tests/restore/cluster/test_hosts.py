@@ -17,7 +17,7 @@ from bkctl.commands.restore import command
 from bkctl.errors import ClusterError, WorkerDiedError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.restore.cluster import hosts as host_work
-from bkctl.restore.cluster.host_worker import HostJob, Target, check_target
+from bkctl.restore.cluster.host_worker import HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.hosts import in_jobs
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.security import SentTls, Tls
@@ -69,6 +69,25 @@ def on_hosts(deployed, monkeypatch):
     )
     monkeypatch.setattr(host_work, "_JOB_BYTES", 1)
     return "--topology", path
+
+
+@pytest.fixture
+def no_waiting(monkeypatch):
+    """Return a function that has a cluster's clock skip long waits, and lists them in `waits`."""
+
+    def skip_for(cluster, waits):
+        real_wait = PdClient.wait
+
+        def wait(self, seconds):
+            if seconds < 1:
+                return real_wait(self, seconds)
+            waits.append("wait")
+            return cluster.advance(seconds)
+
+        monkeypatch.setattr(PdClient, "wait", wait)
+        return waits
+
+    return skip_for
 
 
 @pytest.fixture
@@ -133,7 +152,7 @@ def test_the_topology_names_the_cluster_and_its_hosts_load_it(archive, tmp_path)
 
 @pytest.mark.thorough
 def test_an_encrypted_chain_is_loaded_over_tls_and_read_back_despite_a_lost_host(
-    archive, on_hosts, opened_here, tmp_path, monkeypatch
+    archive, on_hosts, opened_here, no_waiting, tmp_path, monkeypatch
 ):
     cipher = make_cipher("aes128-ctr", KEY, None, lambda message: None)
     store, cuts = archive.repository.parent / "store", (0, MID_TS, END_TS)
@@ -153,6 +172,7 @@ def test_an_encrypted_chain_is_loaded_over_tls_and_read_back_despite_a_lost_host
     monkeypatch.setattr(host_pool.HostPool, "_send", send)
     with Cluster(tmp_path, stores=4, tls=files) as cluster:
         opened_here.clear()
+        no_waiting(cluster, [])
         done = restore(encrypted, cluster, tmp_path, *on_hosts, *options)
         assert done.code == 0, done.stderr
         assert cluster.contents() == archive.contents[1]
@@ -164,7 +184,7 @@ def test_an_encrypted_chain_is_loaded_over_tls_and_read_back_despite_a_lost_host
 
 @pytest.mark.thorough
 def test_a_corrupt_file_is_reported_and_the_restore_resumes_once_it_is_intact(
-    archive, on_hosts, tmp_path
+    archive, on_hosts, no_waiting, tmp_path
 ):
     copy = Archive(shutil.copytree(archive.repository, tmp_path / "backups"), archive.contents)
     with LocalStorage(copy.repository) as storage:
@@ -179,8 +199,10 @@ def test_a_corrupt_file_is_reported_and_the_restore_resumes_once_it_is_intact(
         assert [damaged.name in each["file"] for each in failed.document["damages"]] == [True]
         assert cluster.is_normal
         damaged.write_bytes(intact)
+        waits = no_waiting(cluster, [])
         done = restore(copy, cluster, tmp_path, *on_hosts, "--json", "--resume")
         assert done.code == 0, done.stderr
+        assert (bool(waits), "until the earlier run's workers" in done.stderr) == (True, True)
         assert 0 < done.document["files_taken_up"] < done.document["files"]
         assert cluster.contents() == archive.contents[1]
 
@@ -248,30 +270,31 @@ def test_rawkv_data_at_the_root_of_a_storage_is_loaded_at_a_limited_rate(
 
 
 @pytest.mark.thorough
-def test_nothing_follows_a_load_while_a_host_that_is_cut_off_may_still_write(
-    archive, on_hosts, tmp_path, monkeypatch
+def test_a_host_that_was_cut_off_cannot_write_after_the_next_step_has_begun(
+    archive, on_hosts, no_waiting, tmp_path, monkeypatch
 ):
-    real_send, real_wait, steps = host_pool.HostPool._send, PdClient.wait, []
+    real_send, steps, lost = host_pool.HostPool._send, [], []
 
     def send(self, job, agent):
         if isinstance(job.job, HostJob):
             if not steps:
                 agent.worker = replace(agent.worker, address="gone")
+                lost.append(job.job)
             planned = job.job.argument.files[0]
             steps.append((planned.shown_name.partition("/")[0], planned.family))
         real_send(self, job, agent)
 
-    def wait(self, seconds):
-        return steps.append("wait") if seconds > 1 else real_wait(self, seconds)
-
     monkeypatch.setattr(host_pool.HostPool, "_send", send)
-    monkeypatch.setattr(PdClient, "wait", wait)
     with Cluster(tmp_path, stores=1) as cluster:
+        no_waiting(cluster, steps)
         done = restore(archive, cluster, tmp_path, *on_hosts)
         assert done.code == 0, done.stderr
         assert cluster.contents() == archive.contents[1]
-    assert "until the lost host's workers have stopped" in done.stderr
+        answers = []
+        run_host_job(replace(lost[0], work_dir=tmp_path), answers.append, lambda: False)
+    assert "until the lost host's workers can no longer write" in done.stderr
     assert len(set(steps[: steps.index("wait")])) == 1
+    assert "lease in PD has expired" in str(answers[0].as_error(""))
 
 
 @pytest.mark.thorough

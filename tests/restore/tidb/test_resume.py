@@ -216,6 +216,32 @@ def test_a_restore_is_resumed_after_each_statement(site: Site, expected: Expecte
     assert not list(site.checkpoints.iterdir())
 
 
+@pytest.mark.parametrize("last", [7, 1000])
+def test_a_sequence_that_someone_has_used_is_not_taken_over(site: Site, last: int) -> None:
+    name, options = ("shop", "ids"), ("--filter", "shop.ids")
+    assert site.interrupt(lambda each: each.startswith("CREATE DATABASE"), *options).code == 1
+    site.tidb.answer("CREATE SEQUENCE `shop`.`ids`")
+    site.tidb.answer(f"ALTER SEQUENCE `shop`.`ids` RESTART WITH {last + 1}")
+    before, refused = site.cluster.contents(), site.restore(*options, "--resume")
+    assert (refused.code, "in the cluster already" in refused.stderr) == (2, True)
+    assert (site.cluster.contents(), list(site.tidb.tables)) == (before, [name])
+
+
+def test_a_run_that_has_lost_its_checkpoint_ingests_nothing_more(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upload = Importer._upload
+
+    def take_over(*arguments, **options) -> None:
+        upload(*arguments, **options)
+        for lock in site.checkpoints.glob("*.lock"):
+            lock.unlink()
+
+    monkeypatch.setattr(Importer, "_upload", take_over)
+    assert site.restore(*ORDERS).code != 0
+    assert [pairs for pairs, *_ in site.tables().values()] == [[{}]]
+
+
 def test_a_load_is_resumed_after_each_file(
     site: Site, expected: Expected, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ import tempfile
 import time
 from bisect import bisect_right
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -136,6 +137,13 @@ class Dask:
         return {}
 
 
+class Unfenced:
+    """Stands in for the lease in PD, whose cost does not depend on the number of jobs."""
+
+    def leased(self):
+        return nullcontext(1)
+
+
 def _ignore(*arguments):
     pass
 
@@ -166,7 +174,7 @@ def run(repository: Path, stores: int, jobs: int) -> Simulated:
     cluster = [ClusterStore(n, (), f"TiKV {n}", str(n), str(n)) for n in range(1, stores + 1)]
     pool = HostPool(dask, cluster, lambda agent, spec, staging: spec, print)
     hosts = HostWork(
-        ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE), print
+        ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE), Unfenced()
     )
     files = plan.files[:: -(-len(plan.files) // jobs)]
     assert not load_on_hosts(files, loaded.append, what, hosts)

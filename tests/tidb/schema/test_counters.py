@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED, for_br_restore, with_counters
 from bkctl.tidb.schema.meta_reader import Document
-from bkctl.tidb.schema.sequences import restart_statements
+from bkctl.tidb.schema.sequences import is_unused_copy, restart_statements
 from bkctl.tidb.schema.table_info import Table, read_model
 from tests.tidb.made import column, sequence_info, table_info
 from tests.tidb.stored_schemas import StoredSchemas
@@ -127,3 +127,21 @@ def test_a_sequence_that_has_cycled_is_made_to_cycle_again() -> None:
     of_br = table_info(7, "s", auto_inc_id=8)
     of_br["sequence"] = sequence_info(start=5, increment=3, cycle=True)
     assert restart_statements(read_model(of_br, "s"), "s") == wanted
+
+
+@pytest.mark.parametrize(
+    ("wanted", "more", "unused", "used"),
+    [
+        ((40, 0), {}, [(0, 0), (40, 0)], [(1, 0), (39, 0), (41, 0)]),
+        ((60, 0), {"start": 100, "increment": -1}, [(101, 0), (60, 0)], [(100, 0), (59, 0)]),
+        (
+            (70, 1),
+            {"start": 5, "increment": 3, "cycle": True, "cache": False},
+            [(4, 0), (100, 0), (1, 1), (70, 1)],
+            [(5, 0), (70, 0), (4, 1), (73, 1), (1, 2)],
+        ),
+    ],
+)
+def test_only_the_states_of_a_restart_count_as_unused(wanted, more, unused, used) -> None:
+    table = sequence(*wanted, **more)
+    assert [e for e in unused + used if is_unused_copy(table, sequence(*e, **more))] == unused

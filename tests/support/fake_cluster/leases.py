@@ -1,0 +1,47 @@
+"""The leases of the etcd in the stand-in's PD. They expire by the cluster's clock."""
+
+from __future__ import annotations
+
+import grpc
+
+from bkctl.codec.proto.etcd_lease_pb2 import LeaseResponse
+from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseServicer
+from tests.support.fake_cluster.state import LOGICAL_BITS, State
+
+
+class LeaseService(LeaseServicer):
+    """Serves the leases on all PDs."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._granted: list[int] = []
+        self._ends: dict[int, float] = {}
+
+    def _now(self) -> float:
+        return (self._state.now() >> LOGICAL_BITS) / 1000
+
+    def _is_live(self, lease: int) -> bool:
+        return self._ends.get(lease, 0) > self._now()
+
+    def _extend(self, lease: int) -> LeaseResponse:
+        seconds = self._granted[lease - 1]
+        self._ends[lease] = self._now() + seconds
+        return LeaseResponse(ID=lease, TTL=seconds)
+
+    def LeaseGrant(self, request, context):
+        self._granted.append(request.TTL)
+        return self._extend(len(self._granted))
+
+    def LeaseKeepAlive(self, request_iterator, context):
+        for each in request_iterator:
+            yield self._extend(each.ID) if self._is_live(each.ID) else LeaseResponse(ID=each.ID)
+
+    def LeaseTimeToLive(self, request, context):
+        left = self._ends[request.ID] - self._now() if self._is_live(request.ID) else -1
+        return LeaseResponse(ID=request.ID, TTL=int(left))
+
+    def LeaseRevoke(self, request, context):
+        if not self._is_live(request.ID):
+            context.abort(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
+        del self._ends[request.ID]
+        return LeaseResponse()
