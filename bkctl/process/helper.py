@@ -1,6 +1,7 @@
 """Runs code that may crash in a subprocess, so that the parent survives to report the crash.
 
-    to it      a request, wrapped in a tuple; the subprocess is killed at the end
+    to it      the function that makes its handler, and then requests, each wrapped in a tuple;
+               the subprocess is killed at the end
     from it    ("answer", value) any number of times, then ("end", None) or ("error", exception)
 
 The subprocess handles one request at a time, and blocks until its answers are read.
@@ -11,6 +12,7 @@ from __future__ import annotations
 import ctypes
 import multiprocessing
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from signal import SIGTERM
@@ -42,6 +44,43 @@ class HelperDiedError(WorkerDiedError):
         self.is_crash = is_crash
 
 
+class _Child:
+    """A started subprocess, which waits to be told what it is for."""
+
+    def __init__(self, name: str) -> None:
+        self.heartbeats, self.cancel_flag = Heartbeats(), shared(ctypes.c_bool)
+        self.connection, child_end = multiprocessing.Pipe()
+        with child_end:
+            self.process = processes.start_shielded(
+                _serve, (child_end, self.heartbeats, self.cancel_flag), f"bkctl-{name}"
+            )
+
+    def end(self, *, wait: bool = True) -> None:
+        self.process.kill()
+        if wait:
+            self.process.join(_ENDING_SECONDS)
+        self.connection.close()
+
+
+_spares: list[_Child] = []
+
+
+@contextmanager
+def spare_helpers(count: int) -> Iterator[None]:
+    """Fork subprocesses now for the next `count` helpers that start within the block.
+
+    Enter the block before a library such as gRPC starts threads. Afterwards, each subprocess would
+    need a new interpreter, which takes longer to load its modules than a small store takes to open.
+    """
+    try:
+        while len(_spares) < count and processes.can_fork():
+            _spares.append(_Child("spare"))
+        yield
+    finally:
+        while _spares:
+            _spares.pop().end()
+
+
 class Helper:
     """A subprocess that runs code that might crash, so that a crash cannot kill the main process.
 
@@ -61,23 +100,15 @@ class Helper:
         """
         self._make, self._name = make, name
         self._is_cancelled = is_cancelled
-        self._heartbeats, self._cancel_flag = Heartbeats(), shared(ctypes.c_bool)
-        self._process: Any = None
-        self._connection: Connection | None = None
+        self._child: _Child | None = None
 
     def start(self) -> None:
         """Start the subprocess unless it is already running."""
-        if self._process is not None:
-            return
-        self._connection, child_end = multiprocessing.Pipe()
-        try:
-            self._process = processes.start_shielded(
-                _serve,
-                (child_end, self._make, self._heartbeats, self._cancel_flag),
-                f"bkctl-{self._name}",
-            )
-        finally:
-            child_end.close()
+        if self._child is None:
+            self._child = _take_spare() or _Child(self._name)
+            # The first request reports a subprocess that has died.
+            with suppress(ConnectionError):
+                self._child.connection.send(self._make)
 
     def ask(self, request: Any) -> Iterator[Any]:
         """Send a request to the subprocess, and yield its responses.
@@ -87,12 +118,12 @@ class Helper:
         CancelledError if the operation is cancelled.
         """
         self.start()
-        assert self._connection is not None
-        ended = False
+        child, ended = self._child, False
+        assert child is not None
         try:
-            self._connection.send((request,))
+            child.connection.send((request,))
             while True:
-                kind, payload = self._receive(self._connection)
+                kind, payload = self._receive(child)
                 if kind == _ANSWER:
                     yield payload
                     continue
@@ -101,8 +132,8 @@ class Helper:
                     raise payload
                 return
         except (EOFError, BrokenPipeError, ConnectionResetError):
-            self._process.join(_ENDING_SECONDS)
-            code = self._process.exitcode
+            child.process.join(_ENDING_SECONDS)
+            code = child.process.exitcode
             if code == -SIGTERM and self._is_cancelled():
                 # A signal sent to all processes of the run also terminates this one.
                 raise CancelledError(0) from None
@@ -112,20 +143,20 @@ class Helper:
             if not ended:
                 self.close()
 
-    def _receive(self, connection: Connection) -> Any:
+    def _receive(self, child: _Child) -> Any:
         """Wait for the next message from the subprocess, and return it.
 
         Raise HelperDiedError if the subprocess is inactive for a minute.
         """
-        activity = Activity(self._process.pid)
+        activity = Activity(child.process.pid or 0)
         quiet = cancelled_seconds = 0.0
-        beats = self._heartbeats.beats
-        while not self._poll(connection):
+        beats = child.heartbeats.beats
+        while not self._poll(child):
             cancelled_seconds += _POLL_SECONDS if self._is_cancelled() else 0
             if cancelled_seconds >= STOPPING_SECONDS:
                 raise CancelledError(0)
             # A subprocess that waits for a rate limit uses no CPU time, but sends heartbeats.
-            before, beats = beats, self._heartbeats.beats
+            before, beats = beats, child.heartbeats.beats
             quiet = 0.0 if activity.goes_on() or beats != before else quiet + _POLL_SECONDS
             if quiet >= SILENT_SECONDS:
                 how = (
@@ -133,26 +164,28 @@ class Helper:
                     "the machine has free memory"
                 )
                 raise HelperDiedError(how, is_crash=False)
-        return connection.recv()
+        return child.connection.recv()
 
-    def _poll(self, connection: Connection) -> bool:
+    def _poll(self, child: _Child) -> bool:
         """Pass a cancellation on to the subprocess, and return whether a message arrives soon."""
-        self._cancel_flag.value = self._is_cancelled()
-        return connection.poll(_POLL_SECONDS)
+        child.cancel_flag.value = self._is_cancelled()
+        return child.connection.poll(_POLL_SECONDS)
 
     def close(self, *, wait: bool = True) -> None:
         """Kill the subprocess if it is running. A later request starts a new one.
 
         If `wait` is false, return without waiting for the process to exit.
         """
-        process, self._process = self._process, None
-        if process is not None:
-            process.kill()
-            if wait:
-                process.join(_ENDING_SECONDS)
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
+        child, self._child = self._child, None
+        if child is not None:
+            child.end(wait=wait)
+
+
+def _take_spare() -> _Child | None:
+    try:
+        return _spares.pop()
+    except IndexError:
+        return None
 
 
 class Activity:
@@ -196,13 +229,13 @@ def _failing_handler(error: BkctlError) -> Handler:
     return refuse
 
 
-def _serve(
-    connection: Connection, make: Callable[[], Handler], heartbeats: Heartbeats, cancel_flag: Any
-) -> None:
+def _serve(connection: Connection, heartbeats: Heartbeats, cancel_flag: Any) -> None:
     processes.begin()
     heartbeat.adopt(heartbeats, cancel_flag)
     try:
-        handler = make()
+        handler = connection.recv()()
+    except EOFError:
+        return
     except Exception as e:
         if (shortage := shortage_from_error(e)) is None:
             raise

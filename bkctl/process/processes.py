@@ -17,6 +17,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from multiprocessing import resource_tracker
 from multiprocessing.connection import wait
@@ -52,6 +53,8 @@ _ABORTS = (-signal.SIGABRT, -signal.SIGSEGV, 127)
 _CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV})
 # More than RocksDB starts for a store.
 _MANY_THREADS = 32
+# The kernel lists a thread for a moment after Python has joined it.
+_THREAD_EXIT_SECONDS = 0.05
 
 _lifeline: tuple[int, int] | None = None
 """The pipe that forked processes watch: its last write end closes when this process exits."""
@@ -62,10 +65,15 @@ def can_fork() -> bool:
 
     Threads that native libraries started count too.
     """
+    until = time.monotonic() + _THREAD_EXIT_SECONDS
     try:
-        return len(os.listdir("/proc/self/task")) == 1
+        while len(os.listdir("/proc/self/task")) > 1:
+            if threading.active_count() > 1 or time.monotonic() > until:
+                return False
+            time.sleep(_THREAD_EXIT_SECONDS / 50)
     except OSError:  # no /proc
         return False
+    return True
 
 
 def start_shielded(

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -62,6 +65,29 @@ def is_alive(pid: int) -> bool:
 def test_a_process_exits_if_a_thread_runs_out_of_memory(asked: Helper) -> None:
     with pytest.raises(HelperDiedError, match="there is not enough memory"):
         list(asked.ask("starve a thread"))
+
+
+_WITH_SPARES = """
+import multiprocessing, threading
+from bkctl.process.helper import Helper, spare_helpers
+from tests.process.test_helper import Handler
+
+joined = threading.Thread()
+joined.start()
+joined.join()
+with spare_helpers(2):
+    spares = {each.pid for each in multiprocessing.active_children()}
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    (pid,) = Helper(Handler, "test").ask("pid")
+left = {each.pid for each in multiprocessing.active_children()}
+print(len(spares), pid in spares, left == {pid})
+"""
+
+
+def test_a_helper_takes_a_spare_process_and_the_unused_ones_end() -> None:
+    root = Path(__file__).parents[2]
+    printed = subprocess.check_output([sys.executable, "-c", _WITH_SPARES], cwd=root, text=True)
+    assert printed == "2 True True\n"
 
 
 def test_one_process_answers_all_requests(asked: Helper) -> None:

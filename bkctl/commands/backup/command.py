@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
 import typer
 from msgspec import structs
 
-from bkctl.commands.backup.executors import executor_for
+from bkctl.commands.backup.executors import dask_workers, local_workers
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
@@ -72,6 +73,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
     with (
         watched(watchers, partial(_early_failure_report, options, time.time())) as watch,
         naming_region_map(options.regions_from),
+        ExitStack() as stack,
     ):
         from bkctl.backup.incremental.early_hold import holding_gc
         from bkctl.backup.request import check_salvage
@@ -94,11 +96,17 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
                     "remove --executor"
                 )
             in_round = options.window.ends_by_clock
+            request = options.with_final_end(request, remote)
             with holding_gc(request, in_round=in_round):
                 run_part(request, parts.wait, reporting, in_round=in_round)
             return
-        with holding_gc(request), executor_for(remote, request, jobs) as workers:
-            run_backup(request, workers, reporting)
+        if remote is None:
+            workers = stack.enter_context(local_workers(request, jobs))
+        request = options.with_final_end(request, remote)
+        stack.enter_context(holding_gc(request))
+        if remote is not None:
+            workers = stack.enter_context(dask_workers(remote, request))
+        run_backup(request, workers, reporting)
 
 
 def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteStoreSet | None]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
@@ -118,19 +119,27 @@ _INSTEAD = {
 }
 
 
-def executor_for(
-    choice: RemoteStoreSet | None, request: BackupRequest, jobs: int
-) -> AbstractContextManager[Executor]:
-    """Return a context manager that provides the workers for a backup: `jobs` local processes, or
-    Dask workers.
+@contextmanager
+def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
+    """Start all processes of a local backup. Enter the block before PD is asked for anything.
 
-    `choice` holds the stores on other machines, and is None for a local backup. Raise UsageError
-    if Dask is unavailable, or if secrets would be sent to it unencrypted.
+    They can be forked only until gRPC or a progress display starts a thread. Besides the `jobs`
+    workers, each store needs one helper for its Raft log, and one for its queries.
     """
-    if choice is None:
-        from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.process.helper import spare_helpers
+    from bkctl.source.dispatch.local_executor import backup_workers
 
-        return backup_workers(jobs)
+    with backup_workers(jobs) as workers, spare_helpers(2 * (1 + len(request.others))):
+        yield workers
+
+
+def dask_workers(
+    choice: RemoteStoreSet, request: BackupRequest
+) -> AbstractContextManager[Executor]:
+    """Return a context manager that provides the workers for stores on other machines.
+
+    Raise UsageError if Dask is unavailable, or if secrets would be sent to it unencrypted.
+    """
     if not isinstance(choice, DaskChoice):
         return remote_workers(choice, request.storage)
     if not choice.is_encrypted:

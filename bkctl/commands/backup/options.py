@@ -250,12 +250,12 @@ class BackupOptions(OptionGroup, frozen=True):
         lists are backed up instead of those in --db. `jobs` is the number of worker processes.
         Raise UsageError if an option is invalid.
 
-        With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
+        The request must be completed by `with_final_end`.
         """
         from bkctl.backup.request import BackupRequest
 
         read_window = self.keys.window_reader(is_raw=self.raw.raw)
-        request = BackupRequest(
+        return BackupRequest(
             **asdict(self._unsettled(dask, jobs, has_table_names=read_window is not None)),
             storage=self.repository.spec(),
             start_by_clock=isinstance(self.window.start_ts, FromClock),
@@ -275,11 +275,10 @@ class BackupOptions(OptionGroup, frozen=True):
             read_window=read_window,
             compared=self.compared(),
         )
-        return self._with_final_end(request, dask)
 
     def source_request(self, dask: RemoteStoreSet | None, jobs: int) -> SourceRequest:
         """Return the part of `request` that says which stores are read, and how."""
-        return self._with_final_end(self._unsettled(dask, jobs, has_table_names=False), dask)
+        return self.with_final_end(self._unsettled(dask, jobs, has_table_names=False), dask)
 
     def _unsettled(
         self, dask: RemoteStoreSet | None, jobs: int, *, has_table_names: bool
@@ -327,7 +326,11 @@ class BackupOptions(OptionGroup, frozen=True):
             ends_now=window.end_ts is None and cluster is None,
         )
 
-    def _with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
+    def with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
+        """Return `request` with its final end timestamp.
+
+        With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
+        """
         request = self._settle(request)
         if self.window.ends_by_clock and dask is None and request.scope.end_ts == self.window.end:
             check_clock(store.path for store in (request.source, *request.others))
