@@ -16,12 +16,9 @@ from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet
-from bkctl.repository.catalog.chain_coverage import (
-    ChainCoverage,
-    ChainLink,
-)
+from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.source.model.base import Base
@@ -147,7 +144,7 @@ def _choose_base(
             reason = f"{name} is corrupt: {damaged.remark}"
             continue
         loaded = load_chain(storage, chain, with_contents=True)
-        links, coverage = loaded.links, loaded.coverage
+        coverage = loaded.coverage
         if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
             has_keys = coverage.complete_keys & KeySet.of([subject.window])
             problem = "may be missing writes" if has_keys else "covers none of these keys"
@@ -157,7 +154,7 @@ def _choose_base(
         if nothing is not None and not contents:
             reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
-        return _create_base(chain, links[-1], coverage, contents)
+        return _create_base(found, loaded, contents)
     return _with_reached(storage, Base(0, "", f"a full backup, because {reason}"), candidates)
 
 
@@ -194,12 +191,9 @@ def _reached(backup: BackupSummary) -> int:
 
 
 def _create_base(
-    chain: Sequence[BackupSummary],
-    link: ChainLink,
-    coverage: ChainCoverage,
-    contents: tuple[Content, ...] = (),
+    found: BackupSummary, chain: LoadedChain, contents: tuple[Content, ...] = ()
 ) -> Base:
-    found = chain[-1]
+    link, coverage = chain.links[-1], chain.coverage
     end_ts = found.facts.end_ts or 0
     return Base(
         end_ts,
@@ -208,7 +202,7 @@ def _create_base(
         eligible_keys=coverage.complete_keys & coverage.through.since(end_ts),
         covered_keys=coverage.complete_keys,
         through=coverage.through,
-        chain=tuple(backup.name for backup in chain),
+        chain=chain,
         lineages=link.lineages,
         sums=link.contents,
         contents=contents,
@@ -262,7 +256,7 @@ def find_base_of_window(
         has_same_key = found.facts.key_check == subject.key_check
         loaded = load_chain(storage, chain, with_contents=has_same_key)
         if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
-            return _create_base(chain, loaded.links[-1], loaded.coverage)
+            return _create_base(found, loaded)
     return Base(start_ts, "", "")
 
 

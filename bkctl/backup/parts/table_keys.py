@@ -15,7 +15,6 @@ from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.model.range_progress import keys_span
@@ -39,8 +38,7 @@ def record_table_keys(
         return None
     files = [file for each in finished for file in each.record.files]
     layers = [(BackupSnapshot(folder.backup_dir, files, request.cipher), META_KEYS)]
-    if job.base.name:
-        chain = load_chain(job.storage, job.base.chain)
+    if (chain := job.base.chain) is not None:
         in_full = (each.record for each in finished if each.record.is_in_full)
         needed = META_KEYS - KeySet.of(KeyRange(each.start_key, each.end_key) for each in in_full)
         layers[:0] = (

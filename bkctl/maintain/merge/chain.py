@@ -35,6 +35,7 @@ from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.base import Storage
@@ -51,6 +52,7 @@ class MergeChain(Struct, frozen=True):
     """A backup chain that has been loaded and planned for merging into one full backup.
 
     - `backups`: the backups, oldest first.
+    - `excerpts`: finds the files of each job.
     - `ranges`: the key ranges to merge; empty if `findings` reports corruption.
     - `gaps`: the key ranges that one backup left out and no later backup covered.
     - `skipped`: the Regions that one backup left out and no later backup covered.
@@ -65,6 +67,7 @@ class MergeChain(Struct, frozen=True):
     """
 
     backups: tuple[BackupSummary, ...]
+    excerpts: Excerpts
     files: tuple[LayeredFile, ...]
     ranges: tuple[BackupRange, ...]
     findings: tuple[Finding, ...]
@@ -142,8 +145,9 @@ def read_chain(
     links = loaded.backups
     for backup in links:
         _check_usable(backup.backup_dir, backup.meta, cipher)
+    excerpts = Excerpts(loaded, cipher)
     if findings:
-        return MergeChain(tuple(backups), (), (), tuple(findings))
+        return MergeChain(tuple(backups), excerpts, (), (), tuple(findings))
     coverage = loaded.coverage
     holes = tuple(map(str, coverage.holes))
     if holes and not allow_gaps:
@@ -160,6 +164,7 @@ def read_chain(
     settled = coverage.complete_keys | coverage.excluded
     return MergeChain(
         tuple(backups),
+        excerpts,
         tuple(files),
         () if findings else tuple(plan_ranges(files, is_raw=plain)),
         tuple(findings),

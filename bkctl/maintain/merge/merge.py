@@ -288,13 +288,7 @@ def _run(
     again, but the returned result includes them and their files.
     """
     facts = chain.last.facts
-    ref = ChainRef(
-        request.storage,
-        chain.names,
-        request.cipher,
-        store_id=facts.store_id or 0,
-        checks_hashes=True,
-    )
+    ref = ChainRef(request.storage, chain.names, store_id=facts.store_id or 0, checks_hashes=True)
     scope = Scope(
         facts.end_ts or 0,
         is_raw=chain.is_raw,
@@ -304,7 +298,7 @@ def _run(
     files = [each.planned.file for each in chain.files]
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
     with PrivateFolder(_FOLDER, request.work_dir) as folder:
-        source = PlannedChain(ref, scope, files, chain.ranges, work_dir=folder)
+        source = PlannedChain(ref, chain.excerpts, scope, files, chain.ranges, work_dir=folder)
         result = source.scan(output, spans, context)
     for done in finished:
         result.done += 1

@@ -4,7 +4,8 @@
                incr 1     |--|      |--|        (`bkctl.repository.catalog.chain_coverage`)
     pieces     |------|---|--|------|--|        key ranges with a constant set of layers
 
-A reader opens the files of one column family. Those of `write` identify every version.
+A reader opens the files of one column family. Those of `write` identify every version. It knows
+only the excerpts of the chain that it was last given, so its memory does not grow with the chain.
 """
 
 from __future__ import annotations
@@ -27,56 +28,77 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
 from bkctl.sst.format.file_reader import CachedReader, FileReader
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
-from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import SortedRun, Tables
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.storage.base import RandomReader
+    from bkctl.storage.base import RandomReader, Storage
 
 _FIRST_KEY = attrgetter("smallest_key")
 
 
-class _RecordLayer(Struct, frozen=True):
-    """One backup of a backup chain, with the raw user keys that are to be read from it."""
+class _Level(Struct, frozen=True):
+    """One backup's files in key order, and the raw user keys that are read from them."""
 
-    backup_dir: BackupDir
-    files: dict[str, BackupFile]
+    files: Sequence[LiveFile]
     usable: KeySet
+
+    def run(self, lower: bytes, upper: bytes) -> SortedRun:
+        """Return the files that overlap the data keys `[lower, upper)`."""
+        files = self.files
+        first = bisect_right(files, lower, key=_FIRST_KEY)
+        while first and files[first - 1].largest_key > lower:
+            first -= 1
+        return SortedRun(tuple(files[first : bisect_left(files, upper, key=_FIRST_KEY)]))
+
+
+_Piece = tuple[bytes, bytes, Sequence[_Level]]
 
 
 class ChainRecords:
     """Reads the records of one column family from a backup chain, in batches.
 
-    The caller must call `close` when it is done.
+    The caller must call `select` before it scans, and `close` when it is done.
     """
 
     def __init__(
-        self, chain: LoadedChain, family: str, cipher: Cipher | None, *, checks_hashes: bool = False
+        self, storage: Storage, family: str, *, is_plain: bool, checks_hashes: bool = False
     ) -> None:
-        """Prepare to read `chain`. With `checks_hashes`, files are hashed while they are read."""
-        self._layers = [
-            _RecordLayer(
-                backup.backup_dir,
-                {
-                    file.name: file
-                    for file in backup.meta.files
-                    if file_column_family(file) == family
-                },
-                usable,
-            )
-            for backup, usable in zip(chain.backups, chain.coverage.usable, strict=True)
-        ]
-        meta = chain.backups[-1].meta
-        self._is_plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
-        self._stored = _StoredFiles(self._layers, cipher, checks_hashes=checks_hashes)
-        self._tables = _ChainTables(self._layers, family, self._stored, is_plain=self._is_plain)
+        """Prepare to read from `storage`. With `checks_hashes`, files are hashed as they are read.
+
+        `is_plain` says that the keys have no encoding or timestamp.
+        """
+        self._storage, self._family, self._is_plain = storage, family, is_plain
+        self._stored = _StoredFiles(checks_hashes=checks_hashes)
+        self._tables = _ChainTables(family, self._stored)
+        self._excerpts: Sequence[ChainExcerpt] = ()
+        self._levels: list[list[_Level]] = []
+
+    def select(self, excerpts: Sequence[ChainExcerpt]) -> None:
+        """Read these excerpts from now on, which are in key order and of the same chain as before.
+
+        Files that the earlier excerpts had too are neither opened nor hashed again.
+        """
+        if excerpts is self._excerpts:
+            return
+        entries: dict[str, _Entry] = {}
+
+        def level(layer: ExcerptLayer, cipher: Cipher | None) -> _Level:
+            backup_dir, files = layer.directory(self._storage), []
+            for file in layer.files:
+                if file.cf == self._family:
+                    files.append(_File.of(layer, file, is_plain=self._is_plain))
+                    entries[files[-1].name] = _Entry(backup_dir, file, cipher)
+            return _Level(sorted(files, key=_FIRST_KEY), layer.usable)
+
+        self._levels = [[level(own, each.cipher) for own in each.layers] for each in excerpts]
+        self._excerpts = excerpts
+        self._stored.select(entries)
 
     def close(self) -> None:
         """Close the backup SST files that this reader has opened."""
@@ -88,37 +110,42 @@ class ChainRecords:
         The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix. With
         `reused_codec`, the records come with their blocks, for an SST writer with that codec.
         """
-        return ChainScan(self._tables, list(self._subranges(lower, upper)), reused_codec)
+        return ChainScan(self._tables, list(self._pieces(lower, upper)), reused_codec)
 
     def check_hashes(self, lower: bytes, upper: bytes) -> None:
         """Raise CorruptionError unless the files of `[lower, upper)` have their recorded SHA-256.
 
         After a scan of the range, this reads only the bytes that the scan did not need.
         """
-        for first, end, levels in self._subranges(lower, upper):
-            for run in self._tables.runs_of(levels, first, end):
-                for file in run.files:
+        for first, end, levels in self._pieces(lower, upper):
+            for level in levels:
+                for file in level.run(first, end).files:
                     self._stored.check_hash(file.name)
 
-    def _subranges(
-        self, lower: bytes, upper: bytes
-    ) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
-        """Split a range of data keys into subranges that are each read from a fixed set of backups.
+    def _pieces(self, lower: bytes, upper: bytes) -> Iterator[_Piece]:
+        """Split a range of data keys into pieces that are each read from a fixed set of backups.
 
-        Yield the lower key, the upper key and the backup indexes of each subrange.
+        Yield the lower key, the upper key and the backups of each piece.
         """
+        if lower >= upper:
+            return
         start = self._raw_key(lower) if lower > DATA_PREFIX else b""
         keys = KeyRange(start, b"" if upper >= DATA_END else self._raw_key(upper))
-        within = [layer.usable.within(keys) for layer in self._layers]
-        cuts = {each.start_key for own in within for each in own.ranges}
-        cuts |= {each.end_key for own in within for each in own.ranges}
+        within = [(level, level.usable.within(keys)) for level in self._levels_of(keys)]
+        cuts = {each.start_key for _, own in within for each in own.ranges}
+        cuts |= {each.end_key for _, own in within for each in own.ranges}
         # An empty end key means infinity, so it is not an inner boundary.
         bounds = [start, *sorted(cuts - {start, b"", keys.end_key}), keys.end_key]
         for first, end in pairwise(bounds):
-            piece = KeyRange(first, end)
-            levels = frozenset(n for n, own in enumerate(within) if own.has(piece))
-            if levels:
+            if levels := [level for level, own in within if own.has(KeyRange(first, end))]:
                 yield (*to_data_bounds(first, end, self._is_plain), levels)
+
+    def _levels_of(self, keys: KeyRange) -> list[_Level]:
+        """Return the backups of the excerpt that has `keys`. Other keys would seem to be absent."""
+        number = bisect_right(self._excerpts, keys.start_key, key=attrgetter("keys.start_key")) - 1
+        if number < 0 or not KeySet((self._excerpts[number].keys,)).has(keys):
+            raise ValueError(f"internal error: no excerpt of the chain has {KeySet((keys,))}")
+        return self._levels[number]
 
     def _raw_key(self, data_key: bytes) -> bytes:
         return data_key[len(DATA_PREFIX) :] if self._is_plain else decode_data_key(data_key)
@@ -127,14 +154,9 @@ class ChainRecords:
 class ChainScan:
     """Scans key ranges of a backup chain in order, merging the backups that cover each range."""
 
-    def __init__(
-        self,
-        tables: _ChainTables,
-        pieces: Sequence[tuple[bytes, bytes, frozenset[int]]],
-        reused_codec: str,
-    ) -> None:
+    def __init__(self, tables: _ChainTables, pieces: Sequence[_Piece], reused_codec: str) -> None:
         self._reused_codec = reused_codec
-        self._tables, self._subranges = tables, list(reversed(pieces))
+        self._tables, self._pieces = tables, list(reversed(pieces))
         self._scan: MergedScan | None = None
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
@@ -144,9 +166,9 @@ class ChainScan:
         """
         while True:
             if self._scan is None:
-                if not self._subranges:
+                if not self._pieces:
                     return None
-                lower, upper, self._tables.levels = self._subranges.pop()
+                lower, upper, self._tables.levels = self._pieces.pop()
                 self._scan = MergedScan(
                     self._tables,
                     self._tables.family,
@@ -161,9 +183,7 @@ class ChainScan:
 
 
 class _File(LiveFile, frozen=True):
-    """Presents a backup's SST file as a file of a RocksDB store, so the store
-    scanner can read it.
-    """
+    """Presents a backup's SST file as a file of a RocksDB store, for the store scanner."""
 
     stored_as: str = ""
 
@@ -172,73 +192,55 @@ class _File(LiveFile, frozen=True):
         """The file's name in the repository, as `backup name/file name`."""
         return self.stored_as
 
-
-def _qualified_name(layer: _RecordLayer, file: BackupFile) -> str:
-    return f"{layer.backup_dir.name}/{file.name}"
+    @classmethod
+    def of(cls, layer: ExcerptLayer, file: BackupFile, *, is_plain: bool) -> _File:
+        """Describe a file. Each backup is a level, and the newest has the greatest sequence."""
+        lower, upper = to_data_bounds(file.keys.start_key, file.keys.end_key, is_plain)
+        return cls(
+            number=0,
+            family=file.cf,
+            level=layer.number + 1,
+            size=file.size,
+            smallest_key=lower,
+            largest_key=upper,
+            largest_sequence=layer.number + 1,
+            stored_as=f"{layer.name}/{file.name}",
+        )
 
 
 class _ChainTables(Tables):
-    """Presents a backup chain's SST files as one RocksDB store, for bkctl's store scanner to read.
+    """Presents the backups `levels` as one RocksDB store, for bkctl's store scanner to read."""
 
-    Each backup becomes one RocksDB level. `levels` selects the backups to read, by their position
-    in the chain.
-    """
-
-    def __init__(
-        self, layers: Sequence[_RecordLayer], family: str, stored: _StoredFiles, *, is_plain: bool
-    ) -> None:
+    def __init__(self, family: str, stored: _StoredFiles) -> None:
         super().__init__(Path(), stored)
-        self.family, self.levels = family, frozenset[int]()
-        files: list[LiveFile] = []
-        self._by_level: list[list[LiveFile]] = []
-        for level, layer in enumerate(layers):
-            count_before = len(files)
-            for file in layer.files.values():
-                lower, upper = to_data_bounds(file.keys.start_key, file.keys.end_key, is_plain)
-                # The newest layer has the greatest sequence number.
-                files.append(
-                    _File(
-                        number=len(files),
-                        family=family,
-                        level=level + 1,
-                        size=file.size,
-                        smallest_key=lower,
-                        largest_key=upper,
-                        largest_sequence=level + 1,
-                        stored_as=_qualified_name(layer, file),
-                    )
-                )
-            self._by_level.append(sorted(files[count_before:], key=_FIRST_KEY))
-        self._files = {family: files}
+        self.family = family
+        self.levels: Sequence[_Level] = ()
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
-        return list(self.runs_of(self.levels, lower, upper))
+        return [run for level in self.levels if (run := level.run(lower, upper)).files]
 
-    def runs_of(self, levels: frozenset[int], lower: bytes, upper: bytes) -> Iterator[SortedRun]:
-        """Yield the files that overlap `[lower, upper)`, for each of the backups `levels`."""
-        for level in sorted(levels):
-            files = self._by_level[level]
-            first = bisect_right(files, lower, key=_FIRST_KEY)
-            while first and files[first - 1].largest_key > lower:
-                first -= 1
-            if found := files[first : bisect_left(files, upper, key=_FIRST_KEY)]:
-                yield SortedRun(tuple(found))
+
+class _Entry(Struct, frozen=True):
+    """What it takes to open a backup's file."""
+
+    backup_dir: BackupDir
+    file: BackupFile
+    cipher: Cipher | None
 
 
 class _StoredFiles(SnapshotFiles):
     """Opens the SST files of a backup chain by names of the form `backup/file`."""
 
-    def __init__(
-        self, layers: Sequence[_RecordLayer], cipher: Cipher | None, *, checks_hashes: bool
-    ) -> None:
-        self._cipher, self._checks_hashes = cipher, checks_hashes
-        self._by_name = {
-            _qualified_name(layer, file): (layer.backup_dir, file)
-            for layer in layers
-            for file in layer.files.values()
-        }
+    def __init__(self, *, checks_hashes: bool) -> None:
+        self._checks_hashes = checks_hashes
+        self._entries: dict[str, _Entry] = {}
         self._hashing: dict[str, HashingReader] = {}
         self._is_valid: dict[str, bool] = {}
+
+    def select(self, entries: dict[str, _Entry]) -> None:
+        """Open these files from now on, and forget the others."""
+        self._entries = entries
+        self._is_valid = {name: each for name, each in self._is_valid.items() if name in entries}
 
     def open(self, name: str) -> FileReader:
         stored = source = self._open_stored(name)
@@ -249,12 +251,13 @@ class _StoredFiles(SnapshotFiles):
             self._hashing.pop(name, None)
             stored.close()
 
-        return _StoredFile(plain_reader(source, self._by_name[name][1], self._cipher), close)
+        entry = self._entries[name]
+        return _StoredFile(plain_reader(source, entry.file, entry.cipher), close)
 
     def check_hash(self, name: str) -> None:
         """Raise CorruptionError if a file's SHA-256 differs from that in backupmeta."""
         if name not in self._is_valid:
-            self._is_valid[name] = self._by_name[name][1].sha256 in (b"", self._digest(name))
+            self._is_valid[name] = self._entries[name].file.sha256 in (b"", self._digest(name))
         if not self._is_valid[name]:
             raise CorruptionError(f"{name}: the file's SHA-256 does not match backupmeta")
 
@@ -265,7 +268,7 @@ class _StoredFiles(SnapshotFiles):
             return HashingReader(stored).digest()
 
     def _open_stored(self, name: str) -> RandomReader:
-        backup_dir, file = self._by_name[name]
+        backup_dir, file = self._entries[name].backup_dir, self._entries[name].file
         # One request opens and reads a small file.
         end = file.size if file.size <= CachedReader.TAIL else 0
         stored = backup_dir.open_file(file.name, end, file.size)

@@ -6,6 +6,7 @@ A worker's memory and requests then do not grow with the number of files in the 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -18,16 +19,20 @@ from bkctl.repository.catalog.listing import RootBackupDir
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.repository.read.backup_reader import Encoding, Versions, batches_of_chain, open_versions
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.repository.read.repaired_chain import RepairedDir, Repairs, Replacement
+from bkctl.repository.read.repaired_chain import RepairedDir, Replacement
 from bkctl.storage.base import NotFoundError, Storage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-class _Layer(Struct, frozen=True):
-    """One backup's part: the `files` from which the keys `usable` are read, and their repairs."""
+class ExcerptLayer(Struct, frozen=True):
+    """One backup's part: the `files` from which the keys `usable` are read, and their repairs.
 
+    `number` is the backup's position in the whole chain.
+    """
+
+    number: int
     name: str
     is_at_root: bool
     encoding: Encoding
@@ -35,17 +40,21 @@ class _Layer(Struct, frozen=True):
     usable: KeySet
     replacements: Mapping[str, Replacement | None]
 
-    def open(self, storage: Storage, cipher: Cipher | None) -> Versions:
+    def directory(self, storage: Storage) -> BackupDir:
+        """Return the directory from which the files are read."""
         stored = (RootBackupDir if self.is_at_root else BackupDir)(storage, self.name)
-        backup_dir = RepairedDir(stored, self.replacements)
-        return open_versions(backup_dir, self.files, self.encoding, cipher)
+        return RepairedDir(stored, self.replacements)
+
+    def open(self, storage: Storage, cipher: Cipher | None) -> Versions:
+        """Return a reader of the files."""
+        return open_versions(self.directory(storage), self.files, self.encoding, cipher)
 
 
 class ChainExcerpt(Struct, frozen=True):
     """The files that have the raw user keys `keys` in a chain's backups, oldest backup first."""
 
     keys: KeyRange
-    layers: tuple[_Layer, ...]
+    layers: tuple[ExcerptLayer, ...]
     cipher: Cipher | None
 
     @property
@@ -66,28 +75,31 @@ class ChainExcerpt(Struct, frozen=True):
 
 
 class Excerpts:
-    """Finds the excerpts of a chain. `repairs` are those that were applied to `chain`."""
+    """Finds the excerpts of a chain, whose files are encrypted with `cipher`."""
 
-    def __init__(self, chain: LoadedChain, cipher: Cipher | None, repairs: Repairs | None) -> None:
-        end_ts = chain.backups[-1].meta.end_version
+    def __init__(self, chain: LoadedChain, cipher: Cipher | None) -> None:
         self._chain, self._cipher = chain, cipher
-        self._copies = repairs.replacements if repairs else ({},) * len(chain.backups)
-        self._encodings = [Encoding.of(each.meta, end_ts) for each in chain.backups]
-        self._contents = [
-            open_versions(each.backup_dir, each.meta.files, encoding, cipher)
-            for each, encoding in zip(chain.backups, self._encodings, strict=True)
+
+    @cached_property
+    def _contents(self) -> list[tuple[Encoding, Versions]]:
+        backups = self._chain.backups
+        encodings = (Encoding.of(each.meta, backups[-1].meta.end_version) for each in backups)
+        return [
+            (encoding, open_versions(each.backup_dir, each.meta.files, encoding, self._cipher))
+            for each, encoding in zip(backups, encodings, strict=True)
         ]
 
     def of(self, keys: KeyRange) -> ChainExcerpt:
         """Return the excerpt for a range of raw user keys."""
         layers = []
-        for number, backup in enumerate(self._chain.backups):
-            usable = self._chain.coverage.usable[number].within(keys)
-            files = tuple(self._contents[number].files_in(keys.start_key, keys.end_key))
-            if usable and files:
-                copies, backup_dir = self._copies[number], backup.backup_dir
+        for number, (encoding, contents) in enumerate(self._contents):
+            files = tuple(contents.files_in(keys.start_key, keys.end_key))
+            if files and (usable := self._chain.coverage.usable[number].within(keys)):
+                folder = self._chain.backups[number].backup_dir
+                copies = folder.replacements if isinstance(folder, RepairedDir) else {}
                 own = {file.name: copies[file.name] for file in files if file.name in copies}
-                is_at_root = not backup_dir.object_name("")
-                encoding = self._encodings[number]
-                layers.append(_Layer(backup_dir.name, is_at_root, encoding, files, usable, own))
+                is_at_root = not folder.object_name("")
+                layers.append(
+                    ExcerptLayer(number, folder.name, is_at_root, encoding, files, usable, own)
+                )
         return ChainExcerpt(keys, tuple(layers), self._cipher)

@@ -46,7 +46,7 @@ class RepairedDir(BackupDir):
 
     def __init__(self, original: BackupDir, replacements: Mapping[str, Replacement | None]) -> None:
         self.name, self._storage = original.name, original._storage
-        self._original, self._replacements = original, replacements
+        self._original, self.replacements = original, replacements
 
     @property
     def where(self) -> str:
@@ -57,13 +57,13 @@ class RepairedDir(BackupDir):
 
     def entry_of(self, file: BackupFile) -> BackupFile | None:
         """Return the entry that describes `file` as it is read, or None if it is entirely lost."""
-        if file.name not in self._replacements:
+        if file.name not in self.replacements:
             return file
-        copy = self._replacements[file.name]
+        copy = self.replacements[file.name]
         return None if copy is None else copy.file
 
     def open_file(self, file_name: str, end: int = 0, size: int = 0) -> RandomReader:
-        copy = self._replacements.get(file_name)
+        copy = self.replacements.get(file_name)
         return self._original.open_file(file_name, end, size) if copy is None else copy.open()
 
 

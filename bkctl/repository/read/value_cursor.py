@@ -13,10 +13,13 @@ from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backupmeta.key_set import ALL_KEYS
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import NotFoundError, Storage
+from bkctl.store.datadir.store_ident import has_plain_keys
 
 _BATCHES_BEFORE_SEEK = 2
 
@@ -26,9 +29,12 @@ class ChainValues:
 
     def __init__(self, storage: Storage, chain: ChainReader) -> None:
         self._chain = chain
-        loaded = load_chain(storage, chain.backups)
-        self._writes = ChainRecords(loaded, "write", chain.cipher)
-        self._values = ChainRecords(loaded, "default", chain.cipher)
+        whole = [Excerpts(load_chain(storage, chain.backups), chain.cipher).of(*ALL_KEYS.ranges)]
+        is_plain = has_plain_keys(chain.newest[1].is_raw_kv, chain.newest[1].api_version)
+        self._writes = ChainRecords(storage, "write", is_plain=is_plain)
+        self._values = ChainRecords(storage, "default", is_plain=is_plain)
+        self._writes.select(whole)
+        self._values.select(whole)
 
     def cursor(self, end: bytes) -> ValueCursor:
         """Return a cursor for raw user keys below `end`, which is unbounded if it is empty."""

@@ -128,7 +128,7 @@ class ReadBack:
     ) -> None:
         self._layout, self._pd, self._jobs, now = layout, pd, what.jobs, pd.tso()
         self._ts, self._now = plan.end_ts or now, physical_ms(now) // 1000
-        self._excerpts = Excerpts(plan.loaded, what.cipher, plan.repairs)
+        self._excerpts = Excerpts(plan.loaded, what.cipher)
         self._full_backups = {each.name for each in plan.chain if not each.facts.start_ts}
         self._ranges = list(split_at_file_boundaries(plan.files))
 

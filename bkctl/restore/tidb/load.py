@@ -83,7 +83,7 @@ class TableLoader(Struct, frozen=True):
         if not spans:
             return
         window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
-        excerpts = Excerpts(self.plan.loaded, into.what.cipher, self.plan.repairs)
+        excerpts = Excerpts(self.plan.loaded, into.what.cipher)
 
         def slice_of(span: _Span) -> Slice:
             moving, keys = span

@@ -19,8 +19,9 @@ from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import Content, KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Runner, Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
@@ -166,9 +167,11 @@ class BackupRun:
         is_cancelled: Callable[[], bool] = lambda: False,
         numbers: Iterator[int] | None = None,
         needed: NeededFiles | None = None,
+        chain: Excerpts | None = None,
     ) -> None:
+        """`chain` has the backups that the task reads, or else those that it compares with."""
         self._pool, self._task, self._progress = pool, task, progress
-        self._needed = needed
+        self._needed, self._chain = needed, chain
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
@@ -218,11 +221,17 @@ class BackupRun:
             return
         for number in numbers:
             self._open[number].dispatches += 1
-        job = RangeJob(
-            self._task,
-            tuple((number, as_one(self._open[number].backup_range)) for number in numbers),
-        )
-        self._pool.submit(job)
+        ranges = [as_one(self._open[number].backup_range) for number in numbers]
+        numbered = tuple(zip(numbers, ranges, strict=True))
+        self._pool.submit(RangeJob(self._task, numbered, excerpts=self._excerpts(ranges)))
+
+    def _excerpts(self, ranges: Iterable[BackupRange]) -> tuple[ChainExcerpt, ...]:
+        """Return the parts of the chain that a job needs, so that no worker loads backupmeta."""
+        if self._chain is None:
+            return ()
+        reading = (each for each in ranges if each.is_compared or self._task.chain is not None)
+        keys = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in reading)
+        return tuple(map(self._chain.of, keys.ranges))
 
     def _handle(self, event: PoolEvent) -> None:
         if isinstance(event, JobLost):

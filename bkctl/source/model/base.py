@@ -7,6 +7,8 @@ from msgspec import Struct
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeySet
+from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.store.format.ingest_history import StoreMark
 
 
 class Base(Struct, frozen=True):
@@ -19,7 +21,7 @@ class Base(Struct, frozen=True):
       must be compared with the base, and `comparison_reason` says why.
     - `covered_keys`: the user keys that the base contains.
     - `through`: for those keys, the timestamps up to which the base has no missing writes.
-    - `chain`: the names of the base and of the backups that it depends on.
+    - `chain`: the metadata of the base and of the backups that it depends on.
     - `sums`: digests of the data in the base's key ranges.
     - `contents`: the corresponding digests for RawKV data without timestamps.
     - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
@@ -32,13 +34,19 @@ class Base(Struct, frozen=True):
     eligible_keys: KeySet = ALL_KEYS
     covered_keys: KeySet = ALL_KEYS
     through: RecoveryPoints = NOT_COMPLETE
-    chain: tuple[str, ...] = ()
+    chain: LoadedChain | None = None
     lineages: tuple[StoreLineage, ...] = ()
     sums: tuple[Content, ...] = ()
     comparison_reason: str = ""
     contents: tuple[Content, ...] = ()
     reached: int = 0
     sha256: bytes = b""
+
+    @property
+    def mark(self) -> tuple[int, StoreMark] | None:
+        """If the base backup read one local store, its ID and its position then."""
+        stores = () if self.chain is None else self.chain.links[-1].lineages
+        return (stores[0].store_id, StoreMark.of(stores[0].lineage)) if len(stores) == 1 else None
 
     @property
     def unchecked(self) -> KeySet:

@@ -16,7 +16,9 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
+from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
 from bkctl.source.model.range_progress import Span, subtract_spans
@@ -42,13 +44,16 @@ _WRITE, _DEFAULT = "write", "default"
 class PlannedChain(Struct, frozen=True, dict=True):
     """A backup chain with the key ranges to read (`bkctl.source.scan.planned.PlannedSource`).
 
+    - `excerpts`: finds the files of each job.
     - `files`: the chain's files, from which sizes are estimated.
     - `jobs`, `piece_size`: large ranges are split for this many workers, into pieces of at least
       this many bytes. With one job, the ranges are read as they are.
     - `backups`: the chain's metadata, with which other hosts' access to it is checked.
+    - `repairs`: what replaces its damaged files, if it was examined for them.
     """
 
     ref: ChainRef
+    excerpts: Excerpts
     scope: Scope
     files: Sequence[BackupFile]
     ranges: Sequence[BackupRange]
@@ -60,11 +65,12 @@ class PlannedChain(Struct, frozen=True, dict=True):
     piece_size: int = MIN_PIECE_SIZE
     work_dir: Path | None = None
     backups: Sequence[LoadedBackup] = ()
+    repairs: Repairs | None = None
 
     @property
     def has_local_copies(self) -> bool:
         """Whether repaired copies, which only this machine has, replace some damaged files."""
-        backups = () if self.ref.repairs is None else self.ref.repairs.replacements
+        backups = () if self.repairs is None else self.repairs.replacements
         return any(copy is not None for each in backups for copy in each.values())
 
     def size_of(self, brange: BackupRange) -> int:
@@ -85,6 +91,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
                     listener,
                     is_cancelled=context.is_cancelled,
                     numbers=context.numbers,
+                    chain=self.excerpts,
                 ).run()
             finally:
                 listener.finished()
@@ -139,16 +146,17 @@ def plan_chain(
     omitted = reader.damaged(keys - reader.coverage.complete_keys)
     keys &= reader.coverage.complete_keys
     reader.require_in_place(keys)
-    ref = ChainRef(spec, reader.backups, reader.cipher, advice=SKIP_DAMAGED_ADVICE)
-    lost = list(known_losses)
+    chain, repairs, lost = reader.chain, None, list(known_losses)
     if salvage is not None:
         lost += salvage.examine(keys - KeySet.of(each.keys for each in lost))
         lost.sort(key=lambda each: each.keys.start_key)
-        ref = replace(ref, repairs=salvage.repairs, advice="")
+        repairs = salvage.repairs
+        chain = RepairedChain(chain, repairs)
     # All damage that was skipped in a log is listed, also that of system tables.
     uncertain = reader.uncertain(keys if reader.is_partial else ALL_KEYS)
     return PlannedChain(
-        ref,
+        ChainRef(spec, reader.backups, advice=SKIP_DAMAGED_ADVICE if salvage is None else ""),
+        Excerpts(chain, reader.cipher),
         scope,
         files,
         [_to_backup_range(each, scope.has_plain_keys) for each in keys.ranges],
@@ -156,6 +164,7 @@ def plan_chain(
         [UncoveredKeys(each.keys, 0, each.reason) for each in uncertain],
         [UncoveredKeys(each.keys, 0, each.reason) for each in omitted],
         backups=reader.chain.backups,
+        repairs=repairs,
     )
 
 

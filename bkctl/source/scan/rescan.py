@@ -97,8 +97,6 @@ class Rescan(Struct):
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views, routes=None, bypassed=bypassed_transactions(job))
-            if any(part.is_compared for part in parts):
-                task = replace(task, base=job.base.chain)
             if job.fineness:
                 parts = balance_ranges(
                     parts,

@@ -15,6 +15,7 @@ from bkctl.errors import LowSpaceError
 from bkctl.process.shortage import cores
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
 from bkctl.source.dispatch.needed_files import NeededFiles
@@ -52,7 +53,7 @@ def build_task(job: Reading, read: ReadPlan, output: Output, staging: Path) -> B
         staging_cipher=_staging_cipher(job.stores, output),
         records=output.records,
         by_table=output.by_table,
-        base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
+        base_mark=job.base.mark,
         has_free_core=request.jobs < cores(),
         bypassed=bypassed_transactions(job),
     )
@@ -161,6 +162,7 @@ def scan_once(
             is_cancelled=context.is_cancelled,
             numbers=context.numbers,
             needed=needed,
+            chain=None if job.base.chain is None else Excerpts(job.base.chain, task.cipher),
         ).run()
     finally:
         context.listener.finished()

@@ -63,7 +63,7 @@ class BackupHosts:
         """Return the hosts that can scan a chain into the storage `output`, or None."""
         if chain.has_local_copies:
             self._give_up("only it has the repaired copies of the damaged files")
-        elif chain.ref.repairs is not None:
+        elif chain.repairs is not None:
             self.note_local_work("it checks the files for --skip-damaged")
         if chain.ref.storage.overlay:
             self.note_local_work("it has the temporary backup for --log or --fill-from")

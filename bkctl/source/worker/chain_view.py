@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.mvcc.format.keys import TS_SIZE
-from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
-from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -22,7 +20,7 @@ from bkctl.store.titan.stored import StoredValues
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
-    from bkctl.repository.backup_dir.directory import BackupDir
+    from bkctl.repository.read.chain_excerpt import ChainExcerpt
     from bkctl.source.worker.messages import BackupTask, ChainRef
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.read.key_expansion import Suffixes
@@ -34,20 +32,22 @@ class ChainView(Database):
     """A read-only adapter that lets a worker scan a backup chain as if it were a store."""
 
     def __init__(self, ref: ChainRef, task: BackupTask) -> None:
-        """Load the chain's metadata; raise CorruptionError, UsageError or StorageError."""
+        """Open the chain's storage; raise UsageError or StorageError."""
         self._ref, self.reused_codec = ref, task.reused_codec
         self._is_plain = has_plain_keys(task.is_raw, task.api_version)
         self.families = (task.family,) if task.is_raw else ("write", "default")
-        with contextlib.ExitStack() as stack:
-            self._storage = stack.enter_context(open_storage(ref.storage))
-            chain = load_chain(self._storage, ref.names, _load_accepted)
-            if ref.repairs is not None:
-                chain = RepairedChain(chain, ref.repairs)
-            self._opened = {
-                family: ChainRecords(chain, family, ref.cipher, checks_hashes=ref.checks_hashes)
-                for family in self.families
-            }
-            stack.pop_all()
+        self._storage = open_storage(ref.storage)
+        self._opened = {
+            family: ChainRecords(
+                self._storage, family, is_plain=self._is_plain, checks_hashes=ref.checks_hashes
+            )
+            for family in self.families
+        }
+
+    def select(self, excerpts: Sequence[ChainExcerpt]) -> None:
+        """Show the keys of these excerpts from now on. No others may be scanned."""
+        for records in self._opened.values():
+            records.select(excerpts)
 
     def close(self) -> None:
         for records in self._opened.values():
@@ -102,15 +102,6 @@ class ChainView(Database):
             with _reporting_damage(self._ref.advice):
                 for records in self._opened.values():
                     records.check_hashes(brange.data_start_key, brange.data_end_key)
-
-
-def _load_accepted(backup_dir: BackupDir) -> LoadedBackup:
-    """Load a backup that the main process has checked; a merge accepts a corrupt report."""
-    stored = backup_dir.load_meta()
-    try:
-        return LoadedBackup(backup_dir, stored, backup_dir.read_report())
-    except CorruptionError:
-        return LoadedBackup(backup_dir, stored, None)
 
 
 @contextlib.contextmanager

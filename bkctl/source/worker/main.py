@@ -24,6 +24,7 @@ from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
@@ -88,12 +89,13 @@ class _Opened:
             )
         return self._databases[view], self._storage, self._saver
 
-    def base(self) -> BaseChain:
-        """Return the earlier backups with which the current incremental backup compares its data.
+    def base(self, excerpts: Sequence[ChainExcerpt]) -> BaseChain:
+        """Return the earlier backups with which the job that has `excerpts` compares its data.
 
         Call this only after the `get` method has opened the stores for the current backup.
         """
         assert self._base is not None
+        self._base.excerpts = excerpts
         return self._base
 
     def decider(self, task: BackupTask) -> LockDecider | None:
@@ -247,8 +249,8 @@ class JobRun:
 
     def __init__(self, job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
         self.task = job.task
-        self._numbered = job.ranges
-        self._ranges = Ranges(job.task, job.ranges, _opened.base)
+        self._numbered, self._excerpts = job.ranges, job.excerpts
+        self._ranges = Ranges(job.task, job.ranges, partial(_opened.base, job.excerpts))
         self._decided = None if job.decided is None else DecidedLocks(job.decided)
         self._emit = emit
         self._cancelled = cancelled
@@ -301,6 +303,8 @@ class JobRun:
         try:
             self.task.note_current_store(brange.view)
             database, _, saver = _opened.get(self.task, brange.view)
+            if isinstance(database, ChainView):
+                database.select(self._excerpts)
             opened = time.monotonic()
             decided: list[DecidedLock] = []
             decider: Decider | None = self._decided or _opened.decider(self.task)

@@ -23,11 +23,12 @@ if TYPE_CHECKING:
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
-    from bkctl.repository.read.repaired_chain import Repairs
+    from bkctl.repository.read.chain_excerpt import ChainExcerpt
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.write.writer import Compression
     from bkctl.storage.url import StorageSpec
     from bkctl.store.db.database import Database
+    from bkctl.store.format.ingest_history import StoreMark
 
 DEFAULT_SST_MAX_SIZE = 144 << 20
 
@@ -51,8 +52,7 @@ class StoreSnapshotRef(Struct, frozen=True):
 class ChainRef(Struct, frozen=True):
     """The information that a worker process needs to read a backup chain in place of a store.
 
-    - `names`: the backups, oldest first.
-    - `repairs`: how to read only the surviving data of a damaged chain.
+    - `names`: the backups, oldest first. Each job lists the files that it reads.
     - `store_id`: the ID for the names of new backup files.
     - `checks_hashes`: whether a range also fails if the SHA-256 of one of its files is wrong.
     - `advice`: the remedy to name in errors about corrupt or missing files.
@@ -60,8 +60,6 @@ class ChainRef(Struct, frozen=True):
 
     storage: StorageSpec
     names: tuple[str, ...]
-    cipher: Cipher | None = None
-    repairs: Repairs | None = None
     store_id: int = 0
     checks_hashes: bool = False
     advice: str = ""
@@ -122,7 +120,7 @@ class BackupTask(Struct, frozen=True):
     - `writer`: a number in file names that keeps those of different machines distinct.
     - `by_table`: whether each file holds the rows or one index of one table, as br requires.
     - `hidden`: a file of keys to skip (`bkctl.store.scan.excluded_keys`).
-    - `base`: the names of the earlier backups, oldest first, with which ranges are compared.
+    - `base_mark`: if the base backup read one local store, its ID and its position then.
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.
@@ -151,7 +149,7 @@ class BackupTask(Struct, frozen=True):
     writer: int = 0
     by_table: bool = False
     hidden: Path | None = None
-    base: tuple[str, ...] = ()
+    base_mark: tuple[int, StoreMark] | None = None
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()
     writes_checkpoints: bool = True
@@ -240,11 +238,13 @@ class RangeJob(Struct, frozen=True):
     """A batch of key ranges for one worker to back up, each with a number unique in the run.
 
     `decided` are the transaction locks in these ranges that were resolved in advance, or None.
+    `excerpts` have the files of the chain that the ranges are read from, or are compared with.
     """
 
     task: BackupTask
     ranges: tuple[tuple[int, BackupRange], ...]
     decided: tuple[DecidedLock | UnreadableStatus, ...] | None = None
+    excerpts: tuple[ChainExcerpt, ...] = ()
 
 
 class RangeStarted(Struct, frozen=True):

@@ -10,7 +10,6 @@ output is split at the range boundaries:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError
 from bkctl.mvcc.check.value_sieve import ValueSieve
@@ -22,8 +21,8 @@ from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.all_versions import AllVersionsTask
 from bkctl.source.worker.file_rotation import RangeFiles
@@ -31,6 +30,7 @@ from bkctl.source.worker.messages import BackupTask, Omitted, RangeOutput
 from bkctl.source.worker.summaries import RangeSummary, StoredRangeTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.db.database import Database
 from bkctl.store.format.ingest_history import StoreMark
 
@@ -45,28 +45,27 @@ raises to cancel.
 class BaseChain:
     """The earlier backups with which a worker compares key ranges during an incremental backup.
 
-    The backups are opened on first use.
+    The files that can be read are those of `excerpts`, which each job replaces.
     """
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
         self._storage, self._task = storage, task
         self._records: dict[str, ChainRecords] = {}
+        self.excerpts: Sequence[ChainExcerpt] = ()
         self.chain = Chain(
             task.start_ts,
             lambda lower, upper: self.records().scan(lower, upper),
             lambda lower, upper: self.records("default").scan(lower, upper),
         )
 
-    @cached_property
-    def _loaded(self) -> LoadedChain:
-        return load_chain(self._storage, self._task.base)
-
     def records(self, family: str = "write") -> ChainRecords:
         """Return a reader for a column family of the chain; RawKV data has only one."""
         task = self._task
         family = task.family if task.is_raw else family
         if family not in self._records:
-            self._records[family] = ChainRecords(self._loaded, family, task.cipher)
+            is_plain = has_plain_keys(task.is_raw, task.api_version)
+            self._records[family] = ChainRecords(self._storage, family, is_plain=is_plain)
+        self._records[family].select(self.excerpts)
         return self._records[family]
 
     def mark(self, earlier: Segments, store_id: int) -> StoreMark | None:
@@ -76,10 +75,8 @@ class BaseChain:
         """
         if earlier.mark is not None:
             return earlier.mark if earlier.store_id == store_id else None
-        lineages = self._loaded.links[-1].lineages
-        if len(lineages) != 1 or lineages[0].store_id != store_id:
-            return None
-        return StoreMark.of(lineages[0].lineage)
+        known = self._task.base_mark
+        return known[1] if known is not None and known[0] == store_id else None
 
     def close(self) -> None:
         """Close the open SST files of the earlier backups."""

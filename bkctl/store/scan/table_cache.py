@@ -234,7 +234,7 @@ class Tables:
         self._snapshot_files = files
         self._state: ManifestState | None = None
         self._files: dict[str, list[LiveFile]] | None = None
-        self._open: OrderedDict[int, SstTable] = OrderedDict()
+        self._open: OrderedDict[str, SstTable] = OrderedDict()
         self._with_tails: deque[SstTable] = deque()
         # The total number of blocks in the indexes of the open files.
         self._blocks = 0
@@ -284,10 +284,11 @@ class Tables:
 
     def open(self, file: LiveFile) -> SstTable:
         """Return a cached reader for an SST file; a later call may evict and close the reader."""
-        table = self._open.get(file.number)
+        name = file.name
+        table = self._open.get(name)
         if table is None:
-            table = SstTable(self.view().open(file.name), file)
-            self._open[file.number] = table
+            table = SstTable(self.view().open(name), file)
+            self._open[name] = table
             if file.size > CachedReader.TAIL:
                 table.forget_tail()
             else:
@@ -301,7 +302,7 @@ class Tables:
                 oldest = self._open.popitem(last=False)[1]
                 self._blocks -= len(oldest)
                 oldest.close()
-        self._open.move_to_end(file.number)
+        self._open.move_to_end(name)
         return table
 
     def view(self) -> SnapshotFiles:

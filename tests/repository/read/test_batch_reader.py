@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -11,8 +12,11 @@ import pytest
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
@@ -68,9 +72,11 @@ def build(folder: Path, rng: random.Random, cipher: Cipher | None) -> Nights:
 def compare(storage: Storage, rng: random.Random, cipher: Cipher | None) -> None:
     newest = max(backup.name for backup in read_catalog(storage).backups)
     reader = open_chain(storage, newest, cipher=cipher)
-    chain = ChainRecords(reader.chain, "write", cipher)
+    chain = ChainRecords(storage, "write", is_plain=False)
+    excerpts = Excerpts(reader.chain, cipher)
     windows = [(b"", b"")] + [sorted(rng.sample(KEYS, 2)) for _ in range(5)] + [(b"c", b"")]
     for start, end in windows:
+        chain.select([excerpts.of(KeyRange(start, end))])
         found = shown_as_columns(chain, start, end)
         puts = {key: ts for key, (ts, is_put) in found.items() if is_put}
         assert puts == {answer.key: answer.commit_ts for answer in reader.scan(start, end)}
@@ -84,3 +90,44 @@ def test_batched_and_key_by_key_reads_of_a_chain_agree(tmp_path: Path, seed: int
     nights = build(tmp_path, rng, cipher)
     with open_storage(parse_storage(str(nights.repository))) as storage:
         compare(storage, rng, cipher)
+
+
+@pytest.fixture
+def one_file(tmp_path: Path):
+    """The excerpts of a backup with one file, and its storage, which has lost the metadata."""
+    nights = Nights(tmp_path)
+    for key in (b"a", b"b", b"c"):
+        nights.put(key, 1)
+    nights.back_up("full", 2)
+    nights.store.close()
+    with open_storage(parse_storage(str(nights.repository))) as storage:
+        excerpts = Excerpts(open_chain(storage, "full").chain, None)
+        found = [excerpts.of(KeyRange(*keys)) for keys in pairwise((b"a", b"b", b"c", b"d"))]
+        for name in ("backupmeta", "report.json"):
+            (nights.repository / "full" / name).unlink()
+        yield storage, found
+
+
+@pytest.mark.parametrize("keys", [(b"", b"b"), (b"b", b"c"), (b"a", b"d"), (b"c", b"")])
+def test_keys_outside_the_excerpts_do_not_seem_to_be_absent(one_file, keys) -> None:
+    storage, excerpts = one_file
+    with closing(ChainRecords(storage, "write", is_plain=False)) as chain:
+        chain.select([excerpts[0], excerpts[2]])
+        assert list(shown_as_columns(chain, b"c", b"d")) == [b"c"]
+        with pytest.raises(ValueError, match="no excerpt of the chain has"):
+            shown_as_columns(chain, *keys)
+
+
+def test_a_file_of_several_jobs_is_opened_and_hashed_once(one_file, monkeypatch) -> None:
+    storage, excerpts = one_file
+    opened, open_file = [], BackupDir.open_file
+    monkeypatch.setattr(
+        BackupDir, "open_file", lambda *words: opened.append(words[1]) or open_file(*words)
+    )
+    with closing(ChainRecords(storage, "write", is_plain=False, checks_hashes=True)) as chain:
+        for excerpt in excerpts:
+            start, end = excerpt.keys.start_key, excerpt.keys.end_key
+            chain.select([excerpt])
+            assert list(shown_as_columns(chain, start, end)) == [start]
+            chain.check_hashes(DATA_PREFIX + encode(start), DATA_PREFIX + encode(end))
+    assert len(opened) == 1

@@ -1,0 +1,48 @@
+"""Workers get the files of a backup chain with their jobs, and never load its metadata."""
+
+from __future__ import annotations
+
+import pytest
+
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.source.worker.main import JobRun
+from tests.support.backup_schedule import LONG, Nights
+from tests.support.console import bkctl
+from tests.support.inline_execution import at_once
+
+__all__ = ["at_once"]
+pytestmark = pytest.mark.usefixtures("at_once")
+
+
+@pytest.fixture
+def files_of_jobs(monkeypatch):
+    """The backups whose files each job was given. A job fails if it reads metadata."""
+    found, run, start = [], JobRun.run, JobRun.__init__
+
+    def noting(self, job, *words):
+        found.append({layer.name for each in job.excerpts for layer in each.layers})
+        start(self, job, *words)
+
+    def without_metadata(self):
+        with monkeypatch.context() as patch:
+            patch.delattr(BackupDir, "load_meta")
+            patch.delattr(BackupDir, "read_report")
+            run(self)
+
+    monkeypatch.setattr(JobRun, "__init__", noting)
+    monkeypatch.setattr(JobRun, "run", without_metadata)
+    return found
+
+
+def test_a_comparison_with_the_base_and_a_merge_need_only_their_jobs(tmp_path, files_of_jobs):
+    nights = Nights(tmp_path, gc_safe_point=None)
+    nights.put(b"a", 1, LONG)
+    nights.put(b"b", 2)
+    nights.back_up("full", 10)
+    nights.remove(b"b", 2)
+    nights.put(b"c", 11, LONG)
+    nights.back_up("next", 20)
+    nights.store.close()
+    assert bkctl("merge", "--storage", nights.repository, "--name", "merged").code == 0
+    assert files_of_jobs == [set(), {"full"}, {"full", "next"}]
+    assert nights.shown("next") == nights.shown("merged") == {b"a": LONG, b"c": LONG}
