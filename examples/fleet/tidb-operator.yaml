@@ -44,7 +44,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.11.0
+              image: registry.example.com/bkctl:0.11.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -99,7 +99,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.11.0
+              image: registry.example.com/bkctl:0.11.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -154,7 +154,7 @@ spec:
             runAsGroup: 1000
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.11.0
+              image: registry.example.com/bkctl:0.11.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
