@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -21,7 +21,6 @@ from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Runner, Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
@@ -38,6 +37,9 @@ from bkctl.source.worker.messages import (
     RangeStarted,
     StorageUsed,
 )
+
+if TYPE_CHECKING:
+    from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 
 DEFAULT_BATCH_SIZE = 8
 _POLL_SECONDS = 0.5
