@@ -14,16 +14,16 @@ src/config/mod.rs, components/tikv_util/src/config.rs (RaftDataStateMachine).
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.cluster.raft_log.log_file import Queue, parse_name
-from bkctl.codec import toml_text
 from bkctl.errors import DamagedStoreError, SourceError
 from bkctl.process.host_errors import read_failure
+from bkctl.store.datadir.tikv_config import NAME, parse_settings
 
-_SETTINGS = "last_tikv.toml"
 _MARKER = "MIGRATING-RAFT"
 _MARKER_END = "//"
 
@@ -84,10 +84,10 @@ class _Settings:
 
     def __init__(self, data_dir: Path, *, salvages: bool) -> None:
         self._data_dir = data_dir
-        path = data_dir / _SETTINGS
-        self._settings: dict[str, object] = {}
+        path = data_dir / NAME
+        self._settings: Mapping[str, object] = {}
         try:
-            self._settings = toml_text.loads(path.read_text("utf-8"))
+            self._settings = parse_settings(path.read_text("utf-8"))
         except FileNotFoundError:
             pass
         except OSError as e:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
@@ -129,6 +130,8 @@ def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
     from bkctl.process.helper import spare_helpers
     from bkctl.source.dispatch.local_executor import backup_workers
 
+    if request.others:  # Otherwise, each store's helper would load these modules again.
+        import_module("bkctl.cluster.raft_apply.apply_process")
     with backup_workers(jobs) as workers, spare_helpers(2 * (1 + len(request.others))):
         yield workers
 

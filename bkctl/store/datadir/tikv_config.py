@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -72,10 +74,19 @@ def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConf
     return None
 
 
+@lru_cache(maxsize=16)
+def parse_settings(text: str) -> Mapping[str, Any]:
+    """Return the tables in the file's text, or raise ValueError. The result must not be changed.
+
+    Several steps of opening a store need the file, which has some 800 lines.
+    """
+    return toml_text.loads(text)
+
+
 def _parse(path: Path) -> TikvConfig:
     try:
         text = read_small(path, _MAX_BYTES).decode()
-        document = toml_text.loads(text)
+        document = parse_settings(text)
     except OSError as e:
         raise read_failure(f"{path}: the TiKV configuration", e) from None
     except (ValueError, RecursionError):
@@ -112,7 +123,7 @@ def _size(table: dict[str, Any], name: str) -> int | None:
     return None if match is None else int(float(match[1]) * 1024 ** " KMGTP".index(match[2] or " "))
 
 
-def _table(table: dict[str, Any], name: str) -> dict[str, Any]:
+def _table(table: Mapping[str, Any], name: str) -> dict[str, Any]:
     found = table.get(name)
     return found if isinstance(found, dict) else {}
 
