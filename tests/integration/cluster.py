@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import resource
 import signal
 import subprocess
@@ -137,6 +138,12 @@ class Cluster:
     def ask_tidb(self, path: str):
         """Return an answer of TiDB's status API, or None if there is none."""
         return json.loads(_get(self._second_ports["tidb"], path) or "null")
+
+    def tikv_metric(self, metric: str) -> float:
+        """Return the sum of a metric over all stores and labels."""
+        pages = (_get(self._second_ports[name], "/metrics") for name in self.store_names)
+        pattern = rf"(?m)^{metric}\b.* (\S+)$"
+        return sum(float(each) for page in pages for each in re.findall(pattern, page.decode()))
 
     def wait_for(self, what: str, is_ready: Callable[[], object]) -> None:
         """Poll a condition. Fail with the end of a server's log if that server exits."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import random
 from collections import Counter
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.maintenance import collect_garbage
 from tests.integration.sql import Session, Truth
 from tests.integration.tools import assert_backup_equals, bkctl, br, run_bkctl
@@ -185,12 +187,15 @@ _FIRST_SEED = int(os.environ.get("BKCTL_CLUSTER_SEED", "0"))
 
 
 @pytest.mark.parametrize("seed", range(_FIRST_SEED, _FIRST_SEED + rounds(1, soak=5)))
-def test_random_nights_equal_sql(release, tmp_path, seed):
+@pytest.mark.parametrize("stores", [1, 3], ids=["one store", "three hosts"])
+def test_random_nights_equal_sql(release, tmp_path, seed, stores):
     chain, by_parts, merged = tmp_path / "chain", tmp_path / "parts", tmp_path / "merged"
     taken: list[tuple[Truth, Path, str]] = []
-    with Cluster(tmp_path / "cluster", release, Settings()) as cluster:
+    with Cluster(tmp_path / "cluster", release, Settings(stores)) as cluster, ExitStack() as stack:
         cluster.start()
-        source = (*cluster.db_options, "--pd", cluster.pd, "--jobs", 1)
+        where = cluster.db_options if stores == 1 else stack.enter_context(hosts_of(cluster))[1]
+        source = (*where, "--pd", cluster.pd, "--jobs", 1)
+        against = [word for store in cluster.stores for word in ("--against", store)]
 
         def back_up(storage: Path, *options: object) -> str:
             """Take the next backup, note what SQL sees at its end, and return its base."""
@@ -210,11 +215,11 @@ def test_random_nights_equal_sql(release, tmp_path, seed):
                 if night % 7 == 5:
                     collect_garbage(cluster)
                     days.dropped.clear()
-                if night % 8 == 1:
+                if night % 8 == 1 and stores == 1:
                     assert bool(back_up(by_parts, "--part")) == (night > 1)
                 assert back_up(chain, "--name", f"n{night}") == (f"n{night - 1}" if night else "")
                 if night % 7 == 6 or night == NIGHTS - 1:
-                    bkctl("verify", "--storage", chain, "--against", cluster.stores[0])
+                    bkctl("verify", "--storage", chain, *against)
                     assert_restores(cluster, sql, taken[-1][0], "--storage", chain)
             assert len(days.done) == len(days.kinds)
 
@@ -223,9 +228,14 @@ def test_random_nights_equal_sql(release, tmp_path, seed):
             bkctl("prune", "--storage", merged, "--keep-last", 1)
             assert [each.parent.name for each in merged.glob("*/backupmeta")] == ["merged"]
             taken.append((taken[-1][0], merged, "merged"))
+            for each in taken:
+                assert_backup_equals(*each)
             sql.run("DROP DATABASE shop")
-            br(cluster, "restore", "db", "--db", "shop", "-s", merged / "merged")
+            if stores == 1:
+                br(cluster, "restore", "db", "--db", "shop", "-s", merged / "merged")
+            else:
+                into = ("--pd", cluster.pd, "--tidb", cluster.tidb, *where)
+                assert bkctl("restore", "--storage", merged, *into)["through"] == "hosts"
             sql.assert_restored(taken[-1][0])
             assert back_up(merged) == "merged"
-    for each in taken:
-        assert_backup_equals(*each)
+    assert_backup_equals(*taken[-1])

@@ -5,6 +5,7 @@ of `early`, but not those of `late` and `rows_only`, which were created after it
 """
 
 import json
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 
 from bkctl.tidb.tablecodec import TablePart, hash_range, part_of, table_prefix
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.sql import Truth
 from tests.integration.tools import bkctl, run_bkctl
 from tests.support.partial_backups import make_partial, pairs_in
@@ -100,12 +102,16 @@ def rescue(release, tmp_path_factory):
     return Rescue(repository, old, new)
 
 
-@pytest.fixture(scope="module")
-def target(rescue, release, tmp_path_factory):
+@pytest.fixture(scope="module", params=["this_machine", "hosts"])
+def target(request, rescue, release, tmp_path_factory):
     """Return a cluster into which the filled backup was restored, and the restore's result."""
     with Cluster(tmp_path_factory.mktemp("target"), release, Settings()) as cluster:
         cluster.start(tidb=False)
-        result = restore(rescue, cluster, "--fill-from", "old", "--verify", exit_code=8)
+        options = ["--fill-from", "old", "--verify"]
+        with ExitStack() as stack:
+            options += stack.enter_context(hosts_of(cluster))[1] if request.param == "hosts" else []
+            result = restore(rescue, cluster, *options, exit_code=8)
+        assert result["through"] == request.param
         cluster.start()
         yield cluster, result
 

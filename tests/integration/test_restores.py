@@ -5,6 +5,7 @@ The tests share one target cluster. They can run alone, or in this order.
 
 import shutil
 import subprocess
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.sql import Truth
 from tests.integration.tools import assert_backup_equals, back_up_and_check, bkctl, br, run_bkctl
 from tests.integration.workload import Transfers, assert_accepts_new_rows
@@ -112,12 +114,17 @@ def test_restore_as_new(backups, target, sql, method):
 
 
 @pytest.mark.parametrize("tool", ["bkctl", "br"])
-def test_restore_tables_into_a_running_tidb(backups, target, sql, tool):
+@pytest.mark.parametrize("through", ["this_machine", "hosts"])
+def test_restore_tables_into_a_running_tidb(backups, target, sql, tool, through):
     storage = backups.by_bkctl if tool == "bkctl" else backups.by_br
-    options = ("--pd", target.pd, "--tidb", target.tidb, "--rename", f"shop=from_{tool}")
-    bkctl("restore", "last", "--storage", storage, *options, "--filter", "shop.*")
-    sql.assert_restored(backups.last, f"from_{tool}")
-    assert_accepts_new_rows(sql, f"from_{tool}")
+    database = f"{tool}_through_{through}"
+    options = ["--pd", target.pd, "--tidb", target.tidb, "--rename", f"shop={database}"]
+    with ExitStack() as stack:
+        options += stack.enter_context(hosts_of(target))[1] if through == "hosts" else []
+        result = bkctl("restore", "last", "--storage", storage, *options, "--filter", "shop.*")
+    assert result["through"] == through
+    sql.assert_restored(backups.last, database)
+    assert_accepts_new_rows(sql, database)
 
 
 def test_br_restores_a_merged_chain_and_bkctl_backs_up_the_result(backups, target, sql, tmp_path):

@@ -12,17 +12,22 @@ import subprocess
 import sys
 import time
 import urllib.request
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.tools import bkctl, run_bkctl
+from tests.support.ssh_hosts import SshHosts
 
 pytestmark = pytest.mark.cluster
 
 KILLS = 10
+_INGESTIONS = "tikv_import_ingest_duration_count"
 _SETTINGS = Settings(
     stores=3,
     tikv="""
@@ -82,13 +87,15 @@ def undisturbed(repository, release, tmp_path_factory):
 
 @dataclass
 class Restore:
-    """The runs of one restore, with or without `--tidb`."""
+    """The runs of one restore, with or without `--tidb`, and with `on_hosts` as options."""
 
     cluster: Cluster
     repository: Path
     has_tidb: bool
     files: int
     tables: dict[str, object]
+    hosts: SshHosts | None
+    on_hosts: list[object]
 
     def _words(self) -> list[object]:
         cluster = self.cluster
@@ -96,6 +103,7 @@ class Restore:
         return [
             *("restore", "--storage", self.repository, "--pd", cluster.pd, *target, "--json"),
             *("--checkpoint-storage", cluster.home / "checkpoints", "--region-size", "4MiB"),
+            *self.on_hosts,
             *(("--resume",) if self._read("*[0-9a-f]") else ()),
         ]
 
@@ -130,6 +138,11 @@ class Restore:
         """Resume the restore to its end, and compare the tables with the undisturbed ones."""
         report = json.loads(run_bkctl(*self._words()).stdout)
         assert report["bytes_taken_up" if self.has_tidb else "files_taken_up"]
+        assert report["through"] == ("hosts" if self.on_hosts else "this_machine")
+        self.check(report)
+
+    def check(self, report) -> None:
+        """Compare the tables of a finished restore with the undisturbed ones."""
         assert not list((self.cluster.home / "checkpoints").glob("restore-*"))
         self.cluster.start()
         for replica in ("leader", "follower"):
@@ -139,12 +152,15 @@ class Restore:
         tpcc(self.cluster, "check")
 
 
-@pytest.fixture(params=["--tidb", "--pd"])
+@pytest.fixture(params=["--tidb", "--pd", "--tidb --topology", "--pd --topology"])
 def restore(request, repository, undisturbed, release, tmp_path):
-    has_tidb = request.param == "--tidb"
-    with Cluster(tmp_path, release, _SETTINGS) as cluster:
+    has_tidb = "--tidb" in request.param
+    with Cluster(tmp_path, release, _SETTINGS) as cluster, ExitStack() as stack:
         cluster.start(tidb=has_tidb)
-        yield Restore(cluster, repository, has_tidb, *undisturbed)
+        hosts = (None, [])
+        if "--topology" in request.param:
+            hosts = stack.enter_context(hosts_of(cluster))
+        yield Restore(cluster, repository, has_tidb, *undisturbed, *hosts)
 
 
 def test_a_restore_is_killed_at_random_moments(restore):
@@ -185,6 +201,42 @@ def test_a_store_comes_back_and_another_one_is_lost(restore):
         lambda: not cluster.ask_pd(f"store/{lost}")["status"].get("region_count"),
     )
     restore.finish()
+
+
+@pytest.mark.parametrize("restore", ["--tidb --topology"], indirect=True)
+def test_a_frozen_host_that_wakes_after_the_restore_changes_nothing(restore):
+    cluster, hosts = restore.cluster, restore.hosts
+    work_dir = cluster.home / "work"
+    work_dir.mkdir()
+    restore.on_hosts += ["--work-dir", work_dir]
+    process = restore.run_until(0.1, 2)
+    port, shell = next(iter(hosts.processes.items()))
+    frozen = [psutil.Process(shell.pid), *psutil.Process(shell.pid).children(recursive=True)]
+    # The workers wake without their parents, so that nothing stops them before they ingest.
+    workers = [each for each in frozen if not each.children()]
+
+    def has_jobs() -> bool:
+        return any(work_dir.glob("bkctl-staging-*/tmp*"))
+
+    try:
+        for each in frozen:
+            each.suspend()
+        hosts.cut(port)
+        message = process.communicate()[1]
+        assert process.returncode == 0, message
+        assert "continuing without this host" in message
+        restore.check({})
+        ingested = cluster.tikv_metric(_INGESTIONS)
+        assert has_jobs()
+        for each in workers:
+            each.resume()
+        cluster.wait_for("the woken workers to end their jobs", lambda: not has_jobs())
+        assert cluster.tikv_metric(_INGESTIONS) == ingested > 0
+    finally:
+        for each in frozen:
+            with suppress(psutil.NoSuchProcess):
+                each.kill()
+        cluster.wait_for("the host's shell to exit", lambda: shell.returncode is not None)
 
 
 def _ask_pd(cluster: Cluster, method: str, path: str, body: object = None) -> None:

@@ -42,7 +42,7 @@ class SshHosts:
         self.cluster_dir = home / ".tiup" / "storage" / "cluster" / "clusters" / "prod"
         self.program = home / "host-bin" / "bkctl"
         self.commands, self.processes, self.shell = [], {}, "/bin/sh"
-        self._servers, self._instances = [], []
+        self._servers, self._instances, self._connections = [], [], {}
         self._key = asyncssh.generate_private_key("ssh-ed25519")
         (self.cluster_dir / "ssh").mkdir(parents=True)
         self._key.write_private_key(self.cluster_dir / "ssh" / "id_rsa")
@@ -64,7 +64,9 @@ class SshHosts:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
-    def add(self, stores: Sequence[Path], *, allows_forwarding: bool | str = True) -> int:
+    def add(
+        self, stores: Sequence[Path], *, allows_forwarding: bool | str = True, first_port: int = 0
+    ) -> int:
         """Start a host with these stores, add it to meta.yaml, and return its SSH port."""
 
         async def listen():
@@ -82,8 +84,7 @@ class SshHosts:
 
         server = asyncio.run_coroutine_threadsafe(listen(), self._loop).result()
         self._servers.append(server)
-        for store in stores:
-            port = 20160 + len(self._instances)
+        for port, store in enumerate(stores, first_port or 20160 + len(self._instances)):
             self._instances.append(
                 {
                     "host": "127.0.0.1",
@@ -104,6 +105,10 @@ class SshHosts:
 
         asyncio.run_coroutine_threadsafe(close(), self._loop).result()
 
+    def cut(self, port: int) -> None:
+        """Break the last connection to the host with this SSH port."""
+        self._loop.call_soon_threadsafe(self._connections[port].abort)
+
     async def _run(self, session):
         self.commands.append(session.command)
         environment = {
@@ -116,7 +121,9 @@ class SshHosts:
         process = await asyncio.create_subprocess_exec(
             self.shell, "-c", session.command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment
         )
-        self.processes[session.get_extra_info("sockname")[1]] = process
+        port = session.get_extra_info("sockname")[1]
+        self.processes[port] = process
+        self._connections[port] = session.get_extra_info("connection")
         session.stdout.write(b"Welcome to this host")
 
         async def copy(source, target):

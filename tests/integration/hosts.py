@@ -1,0 +1,30 @@
+"""Give each store of a real cluster an SSH host of its own on loopback."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.integration.cluster import Cluster
+from tests.support.ssh_hosts import SshHosts
+
+
+@contextmanager
+def hosts_of(cluster: Cluster) -> Iterator[tuple[SshHosts, list[object]]]:
+    """Yield the hosts, and the options with which a command uses them.
+
+    The hosts run the single file if `BKCTL_CLUSTER_HOST_FILE` names it.
+    """
+    with SshHosts(Path(tempfile.mkdtemp(prefix="hosts", dir=cluster.home))) as hosts:
+        if single_file := os.environ.get("BKCTL_CLUSTER_HOST_FILE"):
+            program = shlex.quote(str(Path(single_file).resolve()))
+            hosts.program.write_text(f'#!/bin/sh\nexec {program} "$@"\n')
+        for name, store in zip(cluster.store_names, cluster.stores, strict=True):
+            hosts.add([store], first_port=int(cluster.address(name).rpartition(":")[2]))
+        login = "--ssh-key", hosts.cluster_dir / "ssh/id_rsa", "--ssh-accept-new"
+        known = "--ssh-known-hosts", hosts.home / "known_hosts"
+        yield hosts, ["--topology", hosts.cluster_dir / "meta.yaml", *login, *known]
