@@ -6,8 +6,18 @@ import contextlib
 import ctypes
 import os
 import sys
+import time
+from pathlib import Path
 
 NICE = 10
+GROUP_NICE = 19
+"""Lower than `NICE`, because all of TiKV's threads share the weight of one group."""
+
+_AUTOGROUPS = Path("/proc/sys/kernel/sched_autogroup_enabled")
+_OWN_GROUP = Path("/proc/self/autogroup")
+# Without privileges, the kernel accepts one change of any group's nice value in this time.
+_GROUP_SECONDS = 0.1
+_GROUP_TRIES = 300
 
 # The numbers of the system calls ioprio_set and ioprio_get in a 64-bit Linux process.
 _IOPRIO_CALLS = {
@@ -52,6 +62,29 @@ def lower() -> None:
             if os.getpriority(os.PRIO_PROCESS, thread) < NICE:
                 os.setpriority(os.PRIO_PROCESS, thread, NICE)
         _lower_io(thread)
+    # The kernel may have no autogroups, or a sandbox may forbid the change.
+    with contextlib.suppress(OSError):
+        _lower_group()
+
+
+def _lower_group() -> None:
+    """Move this process into an autogroup of its own, with a low priority.
+
+    With autogroups, each session gets an equal share of the CPU, and a thread's nice value counts
+    only within its session, which is not TiKV's. The user's session must keep its priority.
+    """
+    if _AUTOGROUPS.read_text().strip() != "1":
+        return
+    with _OWN_GROUP.open("r+b", buffering=0) as group:
+        if group.read().endswith(b" nice %d\n" % GROUP_NICE):
+            return
+        os.setsid()
+        for _ in range(_GROUP_TRIES):
+            try:
+                os.write(group.fileno(), b"%d" % GROUP_NICE)
+                return
+            except BlockingIOError:
+                time.sleep(_GROUP_SECONDS)
 
 
 def _threads() -> list[int]:
