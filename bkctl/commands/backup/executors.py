@@ -125,14 +125,14 @@ def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
     """Start all processes of a local backup. Enter the block before PD is asked for anything.
 
     They can be forked only until gRPC or a progress display starts a thread. Besides the `jobs`
-    workers, each store needs one helper for its Raft log, and one for its queries.
+    workers, each store needs a helper each for its WAL, its Raft log and its queries.
     """
     from bkctl.process.helper import spare_helpers
     from bkctl.source.dispatch.local_executor import backup_workers
 
     if request.others:  # Otherwise, each store's helper would load these modules again.
         import_module("bkctl.cluster.raft_apply.apply_process")
-    with backup_workers(jobs) as workers, spare_helpers(2 * (1 + len(request.others))):
+    with backup_workers(jobs) as workers, spare_helpers(3 * (1 + len(request.others))):
         yield workers
 
 

@@ -411,6 +411,8 @@ class StoreSnapshot:
             self._write_file,
             has_titan=capture.has_titan,
             jobs=self._jobs,
+            reads=self._reads,
+            check=self._stop_if_released,
             is_cancelled=self._is_cancelled,
         )
         damage = self.damage if self._salvages else None

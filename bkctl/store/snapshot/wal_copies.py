@@ -17,6 +17,7 @@ from bkctl.process.heap import reusing_large_blocks
 from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
+from bkctl.store.datadir.read_policy import StoreReads
 from bkctl.store.format.manifest import ManifestState
 from bkctl.store.format.version_state import FAMILY
 from bkctl.store.format.wal_checks import check_logs, without_advice
@@ -37,6 +38,8 @@ from bkctl.store.titan.log_entries import with_marked_indexes
 _FILTERED_FROM = 1 << 20
 # Starting a subprocess pays off for this much WAL. Each one takes about 100 MiB of memory.
 _JOB_BYTES, _MAX_JOBS = 128 << 20, 4
+# Only a subprocess can have a low priority. A smaller WAL is filtered before one has started.
+_YIELDING_FROM = 32 << 20
 # The copies exist until RocksDB has written them again as SST files.
 _SPACE_FACTOR = 2
 _SPACE_CHECK_BYTES = 8 << 20
@@ -71,15 +74,18 @@ class WalCopies:
         *,
         has_titan: bool,
         jobs: int,
+        reads: StoreReads,
+        check: Callable[[], None],
         is_cancelled: Callable[[], bool],
     ) -> None:
         """Prepare to copy the WAL that belongs to `state` into `db_dir`, using `write`.
 
-        With several `jobs`, subprocesses may read a large WAL, without any restrictions.
+        Up to `jobs` subprocesses may read a large WAL, with `reads`. `check` is called for each
+        write batch, and can raise to stop the copy.
         """
-        self._jobs, self._is_cancelled = jobs, is_cancelled
+        self._jobs, self._reads, self._is_cancelled = jobs, reads, is_cancelled
         self._layout, self._state, self._db_dir = layout, state, db_dir
-        self._write, self._has_titan = write, has_titan
+        self._write, self._check, self._has_titan = write, check, has_titan
         self._copied = self._checked = 0
         self._is_full = False
 
@@ -190,12 +196,16 @@ class WalCopies:
     ) -> list[WalSummary]:
         """Copy the unflushed writes of each WAL file, and return the summaries of the files."""
         filters = [self._filter_of(log, salvages=salvages) for log in logs]
-        jobs = min(self._jobs, _MAX_JOBS, len(logs), sum(log.size for log in logs) // _JOB_BYTES)
+        size = sum(log.size for log in logs)
+        jobs = max(1, min(self._jobs, _MAX_JOBS, len(logs), size // _JOB_BYTES))
+        # Recycled files must be read before TiKV overwrites them.
+        yields = self._reads.policy.is_low_priority and not self._layout.recycles_wal
+        uses_helpers = jobs > 1 or (yields and size >= _YIELDING_FROM)
         found = []
         with ExitStack() as stack:
-            if jobs > 1 and all(file.key is None for file in files):
+            if uses_helpers and all(file.key is None for file in files):
                 pairs = list(zip(filters, files, strict=True))
-                parallel = ParallelFilters(pairs, jobs, self._is_cancelled)
+                parallel = ParallelFilters(pairs, jobs, self._reads, self._is_cancelled)
                 readers = [stack.enter_context(closing(parallel)).next_batches] * len(logs)
             else:
                 stack.enter_context(reusing_large_blocks())
@@ -227,6 +237,7 @@ class WalCopies:
     def _while_fitting(self, batches: Iterable[bytes]) -> Iterator[bytes]:
         """Yield `batches` until space runs short, and then only count them, to name the amount."""
         for batch in batches:
+            self._check()
             self._copied += len(batch)
             if not self._is_full and self._copied - self._checked >= _SPACE_CHECK_BYTES:
                 self._checked = self._copied

@@ -14,9 +14,11 @@ from msgspec import Struct
 
 from bkctl.codec.log import BrokenLogError
 from bkctl.errors import CancelledError, WorkerDiedError
+from bkctl.process import priority
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.open_and_link import reading
+from bkctl.store.datadir.read_policy import StoreReads
 from bkctl.store.format.wal_reader import WalProgress, WalSummary
 from bkctl.store.snapshot.open_file import OpenFile
 from bkctl.store.titan.log_entries import with_marked_indexes
@@ -66,22 +68,24 @@ class _Request(Struct, frozen=True):
     path: Path
     link: str
     size: int
+    reads: StoreReads
 
 
 _Answer = list[bytes] | WalSummary
 
 
 class ParallelFilters:
-    """Filters plaintext WAL files in `jobs` subprocesses, which ignore the store's read policy."""
+    """Filters plaintext WAL files in `jobs` subprocesses, which read them with `reads`."""
 
     def __init__(
         self,
         logs: Sequence[tuple[LogFilter, OpenFile]],
         jobs: int,
+        reads: StoreReads,
         is_cancelled: Callable[[], bool],
     ) -> None:
         """Prepare to filter `logs`. Call `next_batches` once for each, and then `close`."""
-        self._is_cancelled = is_cancelled
+        self._reads, self._is_cancelled = reads, is_cancelled
         self._waiting = deque(logs)
         self._helpers = [Helper(_make, "wal", is_cancelled) for _ in range(min(jobs, len(logs)))]
         self._idle = list(self._helpers)
@@ -115,7 +119,7 @@ class ParallelFilters:
         while self._idle and self._waiting:
             helper, (log_filter, file) = self._idle.pop(), self._waiting.popleft()
             link = f"/proc/{os.getpid()}/fd/{file.descriptor}"
-            answers = helper.ask(_Request(log_filter, file.path, link, file.size))
+            answers = helper.ask(_Request(log_filter, file.path, link, file.size, self._reads))
             next(answers)  # This sends the request; the first answer is empty.
             self._running.append((helper, answers))
 
@@ -129,14 +133,17 @@ def _filter_file(request: _Request) -> Iterator[_Answer]:
     held: list[bytes] = []
     size, progress = 0, WalProgress()
     yield []
+    if request.reads.policy.is_low_priority:
+        priority.lower()
     with reading(request.path):
         descriptor = os.open(request.link, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        file = OpenFile(request.path, descriptor, request.size, None, os.pread)
+        file = OpenFile(request.path, descriptor, request.size, None, request.reads.pread)
         for batch in request.log_filter.batches(file, progress):
             held.append(batch)
             size += len(batch)
-            if size >= _HELD_BYTES:
+            # A slow read must not keep the caller from noticing that disk space has run short.
+            if size >= _HELD_BYTES or request.reads.policy.is_low_priority:
                 yield held
                 held, size = [], 0
     finally:

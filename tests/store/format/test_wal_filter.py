@@ -13,9 +13,10 @@ from rocksdict import Options, Rdict, WriteBatch
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, write_records
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, LowSpaceError
 from bkctl.process.helper import Helper
 from bkctl.store.datadir.layout import locate
+from bkctl.store.datadir.priority import Priority
 from bkctl.store.format import wal_chunks, wal_filter, wal_writes
 from bkctl.store.format.wal_chunks import read_chunks
 from bkctl.store.format.wal_filter import unflushed_batches
@@ -245,7 +246,7 @@ def test_a_snapshot_has_all_writes_and_no_copy_of_flushed_ones(seed, tmp_path, m
 
 @pytest.mark.thorough
 def test_subprocesses_make_the_same_copies_and_find_the_same_damage(tmp_path, monkeypatch) -> None:
-    for name in ("_FILTERED_FROM", "_JOB_BYTES"):
+    for name in ("_FILTERED_FROM", "_JOB_BYTES", "_YIELDING_FROM"):
         monkeypatch.setattr(wal_copies, name, 1)
     rng, db = random.Random(1), open_store(tmp_path / "db")
     handles = [db.get_column_family_handle(name) for name in FAMILIES]
@@ -275,6 +276,17 @@ def test_subprocesses_make_the_same_copies_and_find_the_same_damage(tmp_path, mo
     assert len(expected) > 4
     assert copies(jobs=2) == (expected, 2)
     assert copies(jobs=2, read_limit=1 << 30) == (expected, 0)
+    assert copies(jobs=2, read_limit=1 << 30, priority=Priority.LOW) == (expected, 1)
+
+    def run_short(view: StoreSnapshot) -> None:
+        if started:
+            raise LowSpaceError("released")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreSnapshot, "_stop_if_released", run_short)
+        patch.setattr(wal_copies, "check_logs", lambda *args, **more: pytest.fail("read it all"))
+        with pytest.raises(LowSpaceError):
+            copies(priority=Priority.LOW)
     damaged = tmp_path / "stopped" / sorted(expected)[2]
     damaged.write_bytes(damaged.read_bytes().replace(b"k501", b"k5o1"))
     errors = []
