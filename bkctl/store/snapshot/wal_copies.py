@@ -200,10 +200,9 @@ class WalCopies:
         jobs = max(1, min(self._jobs, _MAX_JOBS, len(logs), size // _JOB_BYTES))
         # Recycled files must be read before TiKV overwrites them.
         yields = self._reads.policy.is_low_priority and not self._layout.recycles_wal
-        uses_helpers = jobs > 1 or (yields and size >= _YIELDING_FROM)
         found = []
         with ExitStack() as stack:
-            if uses_helpers and all(file.key is None for file in files):
+            if jobs > 1 or (yields and size >= _YIELDING_FROM):
                 pairs = list(zip(filters, files, strict=True))
                 parallel = ParallelFilters(pairs, jobs, self._reads, self._is_cancelled)
                 readers = [stack.enter_context(closing(parallel)).next_batches] * len(logs)

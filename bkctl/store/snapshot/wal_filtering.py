@@ -1,6 +1,7 @@
 """Read WAL files without their flushed writes, in this process or in several subprocesses.
 
 Each subprocess filters one file at a time, while the caller takes the results in file order.
+The key and the plaintext of an encrypted file pass only through the subprocess's connection.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -22,6 +24,9 @@ from bkctl.store.datadir.read_policy import StoreReads
 from bkctl.store.format.wal_reader import WalProgress, WalSummary
 from bkctl.store.snapshot.open_file import OpenFile
 from bkctl.store.titan.log_entries import with_marked_indexes
+
+if TYPE_CHECKING:
+    from bkctl.store.encryption.decrypted import FileKey
 
 # A subprocess waits for the caller once it holds this many bytes of results.
 _HELD_BYTES = 16 << 20
@@ -68,6 +73,7 @@ class _Request(Struct, frozen=True):
     path: Path
     link: str
     size: int
+    key: FileKey | None
     reads: StoreReads
 
 
@@ -75,7 +81,7 @@ _Answer = list[bytes] | WalSummary
 
 
 class ParallelFilters:
-    """Filters plaintext WAL files in `jobs` subprocesses, which read them with `reads`."""
+    """Filters WAL files in `jobs` subprocesses, which read them with `reads`."""
 
     def __init__(
         self,
@@ -119,7 +125,8 @@ class ParallelFilters:
         while self._idle and self._waiting:
             helper, (log_filter, file) = self._idle.pop(), self._waiting.popleft()
             link = f"/proc/{os.getpid()}/fd/{file.descriptor}"
-            answers = helper.ask(_Request(log_filter, file.path, link, file.size, self._reads))
+            request = _Request(log_filter, file.path, link, file.size, file.key, self._reads)
+            answers = helper.ask(request)
             next(answers)  # This sends the request; the first answer is empty.
             self._running.append((helper, answers))
 
@@ -138,7 +145,7 @@ def _filter_file(request: _Request) -> Iterator[_Answer]:
     with reading(request.path):
         descriptor = os.open(request.link, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        file = OpenFile(request.path, descriptor, request.size, None, request.reads.pread)
+        file = OpenFile(request.path, descriptor, request.size, request.key, request.reads.pread)
         for batch in request.log_filter.batches(file, progress):
             held.append(batch)
             size += len(batch)

@@ -10,9 +10,13 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.priority import NICE
+from bkctl.store.datadir.priority import Priority
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.snapshot import wal_copies
+from bkctl.store.snapshot.wal_filtering import ParallelFilters
 from tests.store.at_rest import METHODS, EncryptedStore, encrypt_store
 from tests.store.encrypted import (
     SECRET,
@@ -186,6 +190,23 @@ def test_wal_corruption_is_rejected_without_point_in_time_recovery(killed_store:
         Source(options_of(store))
     found = read(options_of(store, point_in_time=True))
     assert 1000 <= len(found["write"]) < 3000
+
+
+def test_a_large_wal_is_decrypted_at_a_low_priority(killed_store: Path, monkeypatch) -> None:
+    expected = read(SourceOptions(killed_store))
+    options = options_of(encrypt_store(killed_store), priority=Priority.LOW)
+    priorities, close = [], ParallelFilters.close
+
+    def noting(filters: ParallelFilters) -> None:
+        (helper,) = filters._helpers
+        priorities.append(os.getpriority(os.PRIO_PROCESS, helper._child.process.pid))
+        close(filters)
+
+    monkeypatch.setattr(ParallelFilters, "close", noting)
+    for name in ("_FILTERED_FROM", "_YIELDING_FROM"):
+        monkeypatch.setattr(wal_copies, name, 1)
+    assert read(options) == expected
+    assert priorities == [max(NICE, os.getpriority(os.PRIO_PROCESS, 0))]
 
 
 def test_corruption_is_reported_with_the_file_name(plain_store: Path) -> None:
