@@ -30,7 +30,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from examples.make_store import Made, make_store, region_map_of
-from tests.support import forked, time_budget
+from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
 from tests.support.inline_execution import one_process
@@ -71,15 +71,6 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    time_budget.reorder(items)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    time_budget.skip_if_late(item)
 
 
 @pytest.fixture(scope="session", autouse=True)
