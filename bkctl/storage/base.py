@@ -67,6 +67,19 @@ class UnavailableError(StorageError):
     """The storage denied a request, or could not be reached. The object may be intact."""
 
 
+class DeniedError(UnavailableError):
+    """The file permissions keep this user from an object.
+
+    `modified` is the Unix time of the last change to its top-level directory, or 0 if unknown.
+    """
+
+    modified = 0.0
+
+
+class NoSpaceError(UnavailableError):
+    """The file system is full, or the quota is used up. An object of only zeros may still fit."""
+
+
 class TransientError(StorageError):
     """A temporary storage failure, after which the request is worth retrying.
 

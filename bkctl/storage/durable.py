@@ -10,9 +10,10 @@ import errno
 import fcntl
 import os
 import shutil
+import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
@@ -23,6 +24,10 @@ OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # O_NONBLOCK: opening a named pipe must not wait for its other end.
 OPEN_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+# rclone mount without a cache does not read from a file that is open for writing.
+_NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EPERM})
+_MARKER_POLL_SECONDS = 0.05
+_STALE_MARKER_SECONDS = 60.0
 _NO_FSYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
@@ -43,11 +48,14 @@ class FolderMaker:
     def __init__(self) -> None:
         self._durable: set[tuple[int, int]] = set()
 
-    def open_child(self, parent: int, name: str, mode: int = FOLDER_MODE) -> int:
+    def open_child(
+        self, parent: int, name: str, mode: int = FOLDER_MODE, *, is_shared: bool = False
+    ) -> int:
         """Open the subdirectory `name`, creating it if necessary, and return its file descriptor.
 
         `parent` is the file descriptor of the containing directory. That directory is synced to
-        disk, so that a new subdirectory is not lost if the machine loses power.
+        disk, so that a new subdirectory is not lost if the machine loses power. A new directory
+        that `is_shared` gets the owner of its parent.
         """
         was_created = False
         with suppress(FileExistsError):
@@ -55,6 +63,8 @@ class FolderMaker:
             was_created = True
         child = open_child(parent, name)
         try:
+            if was_created and is_shared and not os.listdir(child):
+                _inherit_owner(parent, child)
             status = os.fstat(child)
             known = (status.st_dev, status.st_ino)
             # Sync an existing directory too: the process that created it may not have synced it
@@ -110,12 +120,27 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
     return removed
 
 
-def write_temporary(folder: int, data: bytes) -> str:
-    """Write and sync `data` to a new temporary file, and return the file's name."""
+def _inherit_owner(folder: int, new: int) -> None:
+    """Give a new file the owner and group of its directory, so that root locks no user out."""
+    if os.geteuid() == 0 and (status := os.fstat(folder)).st_uid:
+        with suppress(OSError):  # A share can refuse this, and then chooses the owner itself.
+            os.fchown(new, status.st_uid, status.st_gid)
+
+
+def write_temporary(folder: int, data: bytes, *, is_shared: bool = False) -> str:
+    """Write and sync `data` to a new temporary file, and return the file's name.
+
+    A file that `is_shared` gets the owner of the directory. If it has only zeros, it is sparse.
+    """
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
     fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)
     with removed_on_failure(folder, temporary), os.fdopen(fd, "wb") as file:
-        file.write(data)
+        if is_shared:
+            _inherit_owner(folder, fd)
+        if is_shared and not any(data):
+            file.truncate(len(data))
+        else:
+            file.write(data)
         file.flush()
         os.fsync(fd)
         drop_synced(fd)
@@ -123,7 +148,50 @@ def write_temporary(folder: int, data: bytes) -> str:
 
 
 @contextmanager
-def locked_file(folder: int, name: str) -> Iterator[int]:
+def locked_content(folder: int, name: str, limit: int) -> Iterator[bytes]:
+    """Yield the first `limit` bytes of a file, and keep other callers waiting during the block.
+
+    Raises FileNotFoundError if the file does not exist.
+    """
+    with ExitStack() as stack:
+        try:
+            content = os.pread(stack.enter_context(_locked_file(folder, name)), limit, 0)
+        except OSError as e:
+            if e.errno not in _NO_LOCKS:
+                raise
+            stack.close()
+            stack.enter_context(_marker(folder, f"{TEMPORARY_PREFIX}lock-{name}"))
+            with os.fdopen(os.open(name, OPEN_FILE, dir_fd=folder), "rb") as file:
+                content = file.read(limit)
+        yield content
+
+
+@contextmanager
+def _marker(folder: int, name: str) -> Iterator[None]:
+    """Hold the empty file `name` as a lock, on a file system that has no `flock`.
+
+    It exists for one small write. One that does not change for a minute is that of a killed run.
+    """
+    seen, since = 0, time.monotonic()
+    while True:
+        with suppress(FileExistsError):
+            create_empty(folder, name)
+            break
+        with suppress(FileNotFoundError):
+            if (modified := os.lstat(name, dir_fd=folder).st_mtime_ns) != seen:
+                seen, since = modified, time.monotonic()
+            elif time.monotonic() - since >= _STALE_MARKER_SECONDS:
+                os.unlink(name, dir_fd=folder)
+            time.sleep(_MARKER_POLL_SECONDS)
+    try:
+        yield
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=folder)
+
+
+@contextmanager
+def _locked_file(folder: int, name: str) -> Iterator[int]:
     """Open a file under an exclusive `flock` and yield its descriptor.
 
     If the file is replaced while the caller waits, the new file is locked instead. Raises

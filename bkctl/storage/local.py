@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,6 +26,8 @@ from bkctl.process.files.trees import remove_tree
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.storage.base import (
     STAGING_FOLDER,
+    DeniedError,
+    NoSpaceError,
     NotFoundError,
     ObjectInfo,
     RandomReader,
@@ -45,7 +48,7 @@ from bkctl.storage.durable import (
     FolderMaker,
     create_empty,
     fsync_directory,
-    locked_file,
+    locked_content,
     make_directories,
     move_into,
     open_child,
@@ -58,6 +61,9 @@ from bkctl.storage.durable import (
 _NO_HARD_LINKS = frozenset(
     {errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK}
 )
+
+# The locks, records of checks, pins and tags. They hold no user data, and all runs must read them.
+_SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\.json")
 
 _DAY = 86400.0
 _TRIES = 10
@@ -170,7 +176,7 @@ class LocalStorage(Storage):
 
     def write(self, name: str, data: bytes) -> None:
         with self._publishing(name, "cannot be written") as (fd, leaf):
-            temporary = write_temporary(fd, data)
+            temporary = write_temporary(fd, data, is_shared=_is_shared(name))
             with removed_on_failure(fd, temporary):
                 rename(fd, temporary, leaf)
 
@@ -188,7 +194,7 @@ class LocalStorage(Storage):
 
     def _create(self, name: str, data: bytes) -> None:
         with self._publishing(name, "cannot be created") as (fd, leaf):
-            temporary = write_temporary(fd, data)
+            temporary = write_temporary(fd, data, is_shared=_is_shared(name))
             with removed_on_failure(fd, temporary):
                 try:
                     os.link(temporary, leaf, src_dir_fd=fd, dst_dir_fd=fd, follow_symlinks=False)
@@ -218,13 +224,13 @@ class LocalStorage(Storage):
         *folder, leaf = name.split("/")
         with self._reporting("cannot be replaced or removed", name):
             try:
-                with self._folder(folder) as fd, locked_file(fd, leaf) as file:
-                    if os.pread(file, len(old) + 1, 0) != old:
+                with self._folder(folder) as fd, locked_content(fd, leaf, len(old) + 1) as content:
+                    if content != old:
                         raise changed(self.url, name)
                     if new is None:
                         os.unlink(leaf, dir_fd=fd)
                     else:
-                        temporary = write_temporary(fd, new)
+                        temporary = write_temporary(fd, new, is_shared=_is_shared(name))
                         with removed_on_failure(fd, temporary):
                             rename(fd, temporary, leaf)
                     fsync_directory(fd)
@@ -338,7 +344,11 @@ class LocalStorage(Storage):
         try:
             yield
         except OSError as e:
-            raise os_failure(self.url, name, what, e) from e
+            error = os_failure(self.url, name, what, e)
+            if isinstance(error, DeniedError):
+                with suppress(OSError):
+                    error.modified = (self._root / name.partition("/")[0]).lstat().st_mtime
+            raise error from e
 
     @contextmanager
     def _publishing(self, name: str, what: str) -> Iterator[tuple[int, str]]:
@@ -365,12 +375,19 @@ class LocalStorage(Storage):
         fd = os.open(self._root, OPEN_DIRECTORY)
         try:
             for part in parts:
-                child = self._maker.open_child(fd, part) if create else open_child(fd, part)
+                if create:
+                    child = self._maker.open_child(fd, part, is_shared=_is_shared(parts[0]))
+                else:
+                    child = open_child(fd, part)
                 os.close(fd)
                 fd = child
             yield fd
         finally:
             os.close(fd)
+
+
+def _is_shared(name: str) -> bool:
+    return _SHARED_NAME.fullmatch(name) is not None
 
 
 def _is_listed(parts: tuple[str, ...]) -> bool:
@@ -441,6 +458,10 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     code = error.errno or 0
     check = _CHECKS.get(code, "check the path and the file system")
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
-    if code in SHORTAGE_ERRNOS | DENIED_ERRNOS:
+    if code in (errno.ENOSPC, errno.EDQUOT):
+        return NoSpaceError(str(storage_error))
+    if code in DENIED_ERRNOS:
+        return DeniedError(str(storage_error))
+    if code in SHORTAGE_ERRNOS:
         return UnavailableError(str(storage_error))
     return NotFoundError(str(storage_error)) if code == errno.ENOENT else storage_error

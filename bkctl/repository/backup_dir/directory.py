@@ -50,6 +50,8 @@ from bkctl.repository.backupmeta.names import (
 from bkctl.repository.backupmeta.stream_parser import MAX_META_BYTES, Sink, walk_meta
 from bkctl.storage.base import (
     AlreadyExistsError,
+    DeniedError,
+    NoSpaceError,
     NotFoundError,
     ObjectInfo,
     RandomReader,
@@ -471,7 +473,8 @@ class BackupDir:
         Files that are not part of the backup are kept.
         """
         lock, files = self.object_name(LOCK_NAME), self.list_deletable_files()
-        self._mark_deleted(lock)
+        with suppress(NoSpaceError):  # If it is interrupted then, the rest is pruned as a leftover.
+            self._mark_deleted(lock)
         self._storage.delete(meta := self.object_name(META_NAME))
         self._storage.delete_all(info.name for info in files if info.name not in (lock, meta))
         self._storage.discard_staging(self.name)
@@ -503,15 +506,15 @@ class BackupEntry(Struct, frozen=True):
 def list_backups(storage: Storage) -> list[BackupEntry]:
     """List the finished and unfinished backups of a repository without reading their files.
 
-    Directories with invalid backup names are skipped.
+    Directories with invalid backup names, and those that this user may not read, are skipped.
     """
     entries = []
     for name in storage.list_folders():
         try:
             backup_dir = BackupDir(storage, name)
-        except UsageError:
+            meta = storage.stat(backup_dir.object_name(META_NAME))
+        except (UsageError, DeniedError):
             continue
-        meta = storage.stat(backup_dir.object_name(META_NAME))
         lock = storage.stat(backup_dir.object_name(LOCK_NAME))
         newest = meta or lock
         entries.append(

@@ -7,14 +7,19 @@ different hosts only decide whether that wait is worthwhile.
 
 A holder whose heartbeats fail may lose the lock. It detects this by calling `check` before every
 irreversible step.
+
+A full disk must not keep `prune` from its lock. The object then consists of zeros, which need no
+space, and its random length stands for the holder and the heartbeat.
 """
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,7 +29,13 @@ from bkctl.process import idle
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder, this_process
-from bkctl.storage.base import AlreadyExistsError, ChangedError, NotFoundError, Storage
+from bkctl.storage.base import (
+    AlreadyExistsError,
+    ChangedError,
+    NoSpaceError,
+    NotFoundError,
+    Storage,
+)
 
 ADVICE = "; try again when that run has ended"
 _MAX_LOCK_BYTES = 64 << 10
@@ -102,12 +113,27 @@ class RepositoryLock:
         for _ in range(_TRIES):
             self._set_holder(holder)
             with suppress(AlreadyExistsError):
-                self._storage.create(self.of.name, self._content)
+                self._store(partial(self._storage.create, self.of.name), self._content)
                 return
             seen = self.find_dead()
             if seen is not None and self._take_over(seen, holder):
                 return
         raise self._locked(parse_holder(self._read() or b""))
+
+    def _store(self, write: Callable[[bytes], None], content: bytes) -> None:
+        """Write the lock's `content`, or zeros if the disk is full."""
+        try:
+            write(content)
+        except NoSpaceError:
+            write(content := bytes(random.randrange(1, _MAX_LOCK_BYTES)))
+        self._content = content
+
+    def _replace(self, old: bytes, new: bytes | None) -> None:
+        if new is None:
+            self._storage.exchange(self.of.name, old, None)
+            self._content = b""
+        else:
+            self._store(partial(self._storage.exchange, self.of.name, old), new)
 
     def _set_holder(self, holder: Holder) -> None:
         self._holder, self._content = holder, holder.encode()
@@ -120,7 +146,7 @@ class RepositoryLock:
         """
         self._set_holder(holder)
         try:
-            self._storage.exchange(self.of.name, seen, self._content)
+            self._replace(seen, self._content)
         except ChangedError:
             return False
         dead = parse_holder(seen)
@@ -251,20 +277,21 @@ class RepositoryLock:
 
     def _exchange(self, new: bytes | None) -> None:
         try:
-            self._storage.exchange(self.of.name, self._content, new)
+            self._replace(self._content, new)
         except ChangedError:
             # This run may have changed it, in a request whose response was lost.
             seen = self._read()
             if seen is None or not self._is_ours(seen):
                 raise self._lock_lost(seen) from None
             try:
-                self._storage.exchange(self.of.name, seen, new)
+                self._replace(seen, new)
             except ChangedError:
                 raise self._lock_lost(self._read()) from None
-        self._content = new or b""
 
     def _is_ours(self, seen: bytes | None) -> bool:
-        return seen is not None and parse_holder(seen).token == self._holder.token
+        if not seen:
+            return False
+        return seen == self._content or parse_holder(seen).token == self._holder.token
 
     def _lock_lost(self, seen: bytes | None) -> LockLostError:
         was_removed_or_taken = (
