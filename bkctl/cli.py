@@ -71,7 +71,7 @@ was started; 3 some key ranges failed; 4 some key ranges failed, all because of
 transaction locks; 5 a backup is corrupt, or doctor found damage; 6 another run
 holds the repository lock or writes the same export; 7 finished, but some
 Regions had no Raft quorum; 8 finished, but some keys, rows or tables are
-missing, uncertain or left alone, and are listed;
+missing, uncertain or left alone, and are listed; 9 status found no recent backup;
 129/130/143 interrupted.
 """
 
@@ -96,6 +96,7 @@ COMMANDS = {
     "scan": "Read a key range from a backup without restoring it.",
     "seal": "Finalize a backup taken per store with bkctl backup --part.",
     "show": "Show the time range, statistics and files of one backup.",
+    "status": "Show whether the backups can be restored, and to which times.",
     "tag": "Add or remove backup tags, which prune --keep-tag uses.",
     "tso": "Convert between TSO timestamps and calendar times.",
     "undo": "Revert a transaction through SQL, and keep later writes.",
@@ -122,6 +123,7 @@ _MODULES = {
     "scan": "bkctl.commands.query.scan",
     "seal": "bkctl.commands.backup.seal",
     "show": "bkctl.commands.query.show",
+    "status": "bkctl.commands.query.status",
     "tag": "bkctl.commands.repo.tag",
     "tso": "bkctl.commands.query.tso",
     "undo": "bkctl.commands.history.undo",
@@ -130,7 +132,7 @@ _MODULES = {
 }
 """The module that implements each command. `COMMANDS` has the first line of its help."""
 
-WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "verify"})
+WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "status", "verify"})
 """The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
 
 

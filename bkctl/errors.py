@@ -89,6 +89,18 @@ class NoBaseError(BkctlError):
     kind = "no_base"
 
 
+class CorruptBaseError(NoBaseError):
+    """Some keys need a full backup, because a file of the earlier backups is corrupt."""
+
+    kind = "corrupt_base"
+
+
+def unreadable_base(error: BkctlError) -> NoBaseError:
+    """Return the error for a base backup whose reading failed with `error`."""
+    kind = CorruptBaseError if isinstance(error, CorruptionError) else NoBaseError
+    return kind(f"the base backup cannot be read: {error}")
+
+
 class KeyIsLockedError(BkctlError):
     """The key range contains a transaction lock at or before the backup timestamp."""
 

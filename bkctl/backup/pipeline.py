@@ -34,6 +34,7 @@ from bkctl.backup.finalize.resume import (
     was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
+from bkctl.backup.findings import ComparisonNeededError, follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.base_selection import (
     BackupIdentity,
     find_base,
@@ -127,9 +128,17 @@ def take_backup(
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
-    compared = _for_comparison(request, context)
-    with opened_stores(compared, context, partial(_take_backup, request, notes)) as report:
-        return report
+
+    def attempt(request: BackupRequest) -> Report:
+        compared = _for_comparison(request, context)
+        with opened_stores(compared, context, partial(_take_backup, request, notes)) as report:
+            return report
+
+    try:
+        return attempt(request)
+    except ComparisonNeededError as e:  # Only the opened stores show which cluster this is.
+        outvoted = e.findings
+    return attempt(structs.replace(request, outvoted=outvoted))
 
 
 def _for_comparison(request: BackupRequest, context: RunContext) -> BackupRequest:
@@ -137,7 +146,7 @@ def _for_comparison(request: BackupRequest, context: RunContext) -> BackupReques
 
     At a later time, a newer version could hide one that a replica has lost.
     """
-    if not (request.compares_replicas and request.resume_newest):
+    if not ((request.compares_replicas or request.outvoted) and request.resume_newest):
         return request
 
     def find_end(source: StoreSource) -> int | None:
@@ -149,7 +158,7 @@ def _for_comparison(request: BackupRequest, context: RunContext) -> BackupReques
             unfinished = find_unfinished(storage, subject, start_ts, request.name)
         return None if unfinished is None else unfinished.facts.end_ts
 
-    plain = structs.replace(request, compares_replicas=False)
+    plain = structs.replace(request, compares_replicas=False, outvoted=())
     with opened_stores(plain, context, find_end) as end_ts:
         if not end_ts:
             return request
@@ -163,6 +172,7 @@ def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) 
     if source.request.ends_now:  # A comparison of the replicas moves the end timestamp.
         request = structs.replace(request, scope=source.request.scope)
     with _open_repository(request, source) as (storage, lock):
+        follow_replica_findings(request, source, storage)
         source.refresh()  # The wait for the repository lock can be long.
         requested_scope = _with_named_keys(request, source)
         scope = requested_scope.checked_of(source.stores.ident.api_version, source.stores.path)
@@ -216,6 +226,8 @@ def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) 
 def run_plan(job: Job, read: ReadPlan, claimed: Claimed, context: RunContext) -> RunResult:
     """Back up the planned ranges that have no checkpoint, and let the workers exit."""
     result = scan_plan(job, read, job.output, claimed.spans(job.scope.has_plain_keys), context)
+    if result.base_damage:
+        record_base_damage(job, result.base_damage, context.notify)
     if not has_unreadable_keys(job, result):  # Otherwise the backup starts again as partial.
         context.executor.dismiss()
     return result
@@ -353,15 +365,19 @@ def find_start(
     """Find the earlier backup that a new backup continues from, and so its start timestamp.
 
     The result has an empty name if there is no such base backup. `subject` identifies the cluster,
-    store and keys being backed up. `notify` receives a warning if `--start-ts` matches no existing
-    backup.
+    store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
+    `--start-ts` matches no existing backup.
     """
-    if not request.incremental:
-        return _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify)
-    empty_digest = None
-    if scope.has_plain_keys:
-        empty_digest = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
-    return find_base(storage, subject, scope.end_ts, request.full_every, empty_digest)
+    if request.incremental:
+        empty = None
+        if scope.has_plain_keys:
+            empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
+        base = find_base(storage, subject, scope.end_ts, request.full_every, empty)
+    else:
+        base = _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify)
+    for warning in base.warnings:
+        notify(warning)
+    return base
 
 
 def _find_base_at_start_ts(
@@ -375,7 +391,7 @@ def _find_base_at_start_ts(
     if not start_ts:
         return Base(0, "", "")
     base = find_base_of_window(storage, subject, start_ts, by_clock=request.start_by_clock)
-    if not base.name:
+    if base.start_ts and not base.name:
         notify(
             f"no complete backup of this data ends at --start-ts {start_ts} "
             f"({format_ts(start_ts)}), so this incremental backup has no base and cannot be "

@@ -21,6 +21,33 @@ _SECONDS = {
 _PART = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*([A-Za-z]+)\s*", re.ASCII)
 
 
+_MONTH, _YEAR = 31 * 86400, 366 * 86400
+_CALENDAR = re.compile(
+    r"\s*(?:(\d{1,4})\s*(?:years?|yrs?|y)\s*)?(?:(\d{1,4})\s*(?:months?|mo)\s*)?(.*)",
+    re.ASCII | re.IGNORECASE | re.DOTALL,
+)
+
+
+def parse_retention(text: str) -> tuple[int, int | None]:
+    """Parse a duration that can start with years and months, each at its greatest length.
+
+    Return the seconds. For a number with only the unit `m`, which restic reads as months, also
+    return the seconds of that many months. Raise UsageError if the text is invalid.
+    """
+    parts = _CALENDAR.fullmatch(text)
+    assert parts is not None
+    years, months, rest = parts.groups()
+    rest_ms = parse_duration_ms(rest) if rest or not (years or months) else 0
+    minutes = re.fullmatch(r"(\d{1,9})\s*m\s*", rest, re.ASCII)
+    if rest_ms is None or (years and minutes):
+        raise UsageError(
+            f"{text[:40]!a} is not a valid duration; write 30d, 6mo or 1y6mo (units: s, min, h, d, "
+            "w, mo, y)"
+        )
+    seconds = int(years or 0) * _YEAR + int(months or 0) * _MONTH + rest_ms // 1000
+    return seconds, int(minutes[1]) * _MONTH if minutes and not months else None
+
+
 def parse_duration(text: str) -> int:
     """Parse a duration into seconds, rounded down. Raises UsageError if it is invalid."""
     if (found := parse_duration_ms(text)) is None:

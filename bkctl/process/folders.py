@@ -293,3 +293,9 @@ def _opened_base(base: Path) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def state_directory() -> Path:
+    """Return the directory in which bkctl keeps this user's state between runs."""
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(os.path.abspath(home), "bkctl")

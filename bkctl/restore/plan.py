@@ -168,7 +168,7 @@ def make_restore_plan(
     """
     catalog = read_catalog(storage)
     store_id = request.store_id
-    chain = catalog.resolve(request.name, request.at, prefer_whole=True, store_id=store_id)
+    chain = catalog.resolve(request.name, request.at, store_id=store_id)
     if chain[0].facts.is_partial and not request.partial:
         raise UsageError(
             f"{storage.url}: backup {chain[0].name} is partial: its store was corrupt, so keys "

@@ -143,7 +143,7 @@ def opened_stores(
     again, and `prepare` is repeated. It must therefore store nothing before it scans; a scan
     handles these events itself.
     """
-    if request.compares_replicas and request.replicas is None:
+    if (request.compares_replicas or request.outvoted) and request.replicas is None:
         from bkctl.source.replicas.compare import after_comparison, compare_replicas
 
         check = compare_replicas(request, context)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterable
-from itertools import dropwhile, groupby
+from itertools import dropwhile, groupby, takewhile
 from pathlib import Path
 
 from msgspec import Struct
@@ -112,6 +112,19 @@ class TableFilter(Struct, frozen=True):
             if rule.fits(database, table):
                 return rule.takes
         return False
+
+    def includes(self, other: TableFilter) -> bool:
+        """Return whether the rules prove that this filter selects every table that `other` does."""
+
+        def includes_rule(wanted: _Rule) -> bool:
+            if name := re.fullmatch(r"([\w$]+)\.([\w$]+)", wanted.normal):
+                return self.takes(name[1], name[2])
+            broader = wanted.normal, re.sub(r"^([\w$]+)\..*", r"\1.*", wanted.normal), "*.*"
+            final = takewhile(lambda rule: rule.takes, reversed(self.rules))
+            return any(rule.normal in broader for rule in final)
+
+        is_equal = self.recorded == other.recorded
+        return is_equal or all(includes_rule(rule) for rule in other.rules if rule.takes)
 
     def check_used(self, selected: Iterable[tuple[str, str]]) -> None:
         """Report the including rules that match none of the selected databases and tables."""

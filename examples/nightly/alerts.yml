@@ -103,6 +103,14 @@ groups:
           summary: "A check on {{ $labels.instance }} has findings of the kind {{ $labels.kind }}"
           description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/check.md."
 
+      - alert: BackupNotRestorable
+        expr: bkctl_status_last_run_status == 0
+        labels:
+          severity: page
+        annotations:
+          summary: "The backups of {{ $labels.instance }} are damaged or too old"
+          description: "Run bkctl status, which names the cause and the next step."
+
       - alert: BackupNotVerified
         expr: time() - bkctl_verify_last_success_timestamp_seconds > 10 * 86400
         for: 1h

@@ -9,14 +9,26 @@ set -eu
 export BKCTL_CONFIG="${BKCTL_CONFIG:-/etc/bkctl/bkctl.toml}"
 export BKCTL_LOG_FORMAT="${BKCTL_LOG_FORMAT:-json}"
 
+code=0
+run() {
+    bkctl "$@" && return
+    failed=$?
+    [ "$code" -ne 0 ] || code=$failed
+    # Do not continue after an invalid option, beside another run, or after a signal.
+    case $failed in 2 | 6 | 1??) exit "$code" ;; esac
+}
+
 case "${1:-backup}" in
 backup)
     # A failed run is not resumed. The next run starts again, and `prune` removes the leftover files.
     # The end is five minutes ago, because open transactions can still commit with a recent timestamp.
     # If `pd` is set, the cluster resolves the locks of crashed clients. bkctl waits for other locks.
-    bkctl backup --incremental --full-every 7d --end-ts -5m --resolve-locks --wait-locks 10m --warnings-only
+    run backup --incremental --full-every 7d --end-ts -5m --resolve-locks --wait-locks 10m --warnings-only
+    # Prune after a failure too, as its cause may be a full disk.
     # Wait for the repository lock, because backups of other stores may still be running.
-    bkctl prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h --warnings-only
+    run prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h --warnings-only
+    run status --max-age 26h --warnings-only
+    exit "$code"
     ;;
 verify)
     bkctl verify --level deep --warnings-only

@@ -2,8 +2,11 @@
 
 The same data means the same store of the same cluster, the same mode and the same key range. If the
 repository has only backups of other data, that is an error rather than a silent full backup. The
-exceptions are backups of the cluster's other stores, and those with another table filter or
+exceptions are backups of other clusters or stores, and those with another table filter or
 encryption key, because each of these has its own chain.
+
+No backup builds on known damage. It continues from the intact beginning of that chain, or else is a
+full backup. An older chain is no substitute, because scheduled checks no longer read it.
 """
 
 from __future__ import annotations
@@ -14,12 +17,12 @@ from msgspec import Struct, structs
 
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
-from bkctl.errors import UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
-from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
+from bkctl.repository.catalog.missing_files import with_file_check
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.source.model.base import Base
 from bkctl.storage.base import NotFoundError, Storage
@@ -68,33 +71,78 @@ def find_base(
     - no backup has a recovery point (a time up to which it has all writes) before `end_ts`;
     - the full backup that starts the chain is at least `full_every` seconds old.
 
-    Raise UsageError if the candidates all differ from `subject` in another way, such as cluster or
+    Raise UsageError if the candidates all differ from `subject` in another way, such as mode or
     key range. Also raise it if the newest backup ends at or after `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
         return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
     catalog = _read_catalog(storage)
-    complete = [
-        backup
-        for backup in catalog.backups
-        if backup.is_whole
-        and not _is_of_other_store(backup, subject)
-        and not _is_unrelated(backup, subject)
-    ]
-    if not complete:
-        kind = _describe_missing_kind(catalog, subject)
-        return Base(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
-    same_data = [backup for backup in complete if _find_difference(backup, subject) is None]
+    related = [each for each in catalog.chains.oldest_first if not _is_unrelated(each, subject)]
+    published = [each for each in related if each.is_whole or each.damage]
+    same_data = [each for each in published if _find_difference(each, subject) is None]
     if not same_data:
-        raise _no_base_error(storage, complete, subject)
-    candidates = [backup for backup in same_data if not catalog.chains.is_orphan(backup)]
-    if not candidates:
-        return Base(
-            0, "", f"a full backup, because the base backup of {same_data[-1].name} is missing"
-        )
+        base = _first_of_chain(storage, catalog, [e for e in related if e.is_whole], subject)
+        return _with_warnings(base, *catalog.access_warnings)
+    candidates, problem = _intact_candidates(storage, catalog, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
-    return _choose_base(storage, catalog, subject, candidates, end_ts, full_every, nothing)
+    base = Base(0, "", f"a full backup, because {problem}")
+    if candidates:
+        base = _choose_base(storage, catalog, subject, candidates, end_ts, full_every, nothing)
+    return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
+
+
+def _with_warnings(base: Base, *warnings: str) -> Base:
+    return structs.replace(base, warnings=(*base.warnings, *warnings))
+
+
+def _damage_warning(problem: str, base: Base) -> tuple[str, ...]:
+    action = f"continues from the earlier {base.name}" if base.name else "starts a new chain"
+    message = f"{problem}. This backup therefore {action}; check the storage and its cleanup rules"
+    return (message,) if problem else ()
+
+
+def _intact_candidates(
+    storage: Storage, catalog: Catalog, backups: list[BackupSummary]
+) -> tuple[list[BackupSummary], str]:
+    """Return those of `backups` that can be a base, and the problem of the newest one, or ""."""
+    # A backup with an explicit time range may never have had a base.
+    linked = [each for each in backups if each.facts.base or not catalog.chains.is_orphan(each)]
+    newest = catalog.chains.expected_of(linked or backups)
+    chain = list(catalog.chains.ancestry(newest))
+    chains = with_file_check(storage, catalog, chain).chains
+    if problem := chains.problem(newest):
+        backups = [e for e in backups if e in chain or e.facts.end_ts == newest.facts.end_ts]
+    return [each for each in backups if each.is_whole and not chains.problem(each)], problem
+
+
+def _load_intact(
+    storage: Storage, catalog: Catalog, backup: BackupSummary, *, with_contents: bool = True
+) -> LoadedChain:
+    """Load the chain of `backup`; raise CorruptionError if metadata or a listing shows damage."""
+    chains = with_file_check(storage, catalog, catalog.chains.ancestry(backup)).chains
+    if problem := chains.problem(backup):
+        raise CorruptionError(problem)
+    return load_chain(storage, chains.chain_of(backup), with_contents=with_contents)
+
+
+def _first_of_chain(
+    storage: Storage, catalog: Catalog, others: list[BackupSummary], subject: BackupIdentity
+) -> Base:
+    """Return the full backup that starts a chain beside `others`, which are of other data."""
+    own = [each for each in others if each.facts.cluster_id in (None, subject.cluster_id)]
+    if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
+        raise _no_base_error(storage, unfit, subject)
+    if others and not own:
+        warning = (
+            f"{storage.url} has backups of cluster {others[-1].facts.cluster_id}, but this is "
+            f"cluster {subject.cluster_id}, so a new chain starts. If the cluster was replaced, "
+            "remove the old backups with bkctl delete when you no longer need them; otherwise "
+            "check --storage"
+        )
+        return _with_warnings(Base(0, "", "a full backup, because the cluster is new"), warning)
+    kind = _describe_missing_kind(catalog, subject)
+    return Base(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
 
 
 def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
@@ -130,20 +178,19 @@ def _choose_base(
         reason = (
             f"{candidates[-1].name} has the same end timestamp and may be missing earlier writes"
         )
-    remaining = [backup for backup in candidates if (backup.facts.end_ts or 0) < end_ts]
-    while (found := chains.newest(lambda backup: backup in remaining)) is not None:
-        remaining.remove(found)
-        chain = chains.chain_of(found)
-        root = chain[0]
+    remaining = {backup.name for backup in candidates if (backup.facts.end_ts or 0) < end_ts}
+    problem = ""
+    for found in chains.newest_first(lambda backup: backup.name in remaining):
+        root = chains.chain_of(found)[0]
         age = (physical_ms(end_ts) - physical_ms(root.facts.end_ts or 0)) / 1000
         if full_every is not None and age >= full_every:
             reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
-        if incomplete := find_backups_with_missing_files(storage, chain):
-            name, damaged = next(iter(incomplete.items()))
-            reason = f"{name} is corrupt: {damaged.remark}"
-            continue
-        loaded = load_chain(storage, chain, with_contents=True)
+        try:
+            loaded = _load_intact(storage, catalog, found)
+        except CorruptionError as e:
+            reason = problem = str(e)
+            break
         coverage = loaded.coverage
         if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
             has_keys = coverage.complete_keys & KeySet.of([subject.window])
@@ -155,7 +202,8 @@ def _choose_base(
             reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
         return _create_base(found, loaded, contents)
-    return _with_reached(storage, Base(0, "", f"a full backup, because {reason}"), candidates)
+    base = _with_reached(storage, Base(0, "", f"a full backup, because {reason}"), candidates)
+    return _with_warnings(base, *_damage_warning(problem, base))
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
@@ -182,7 +230,10 @@ def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -
     that timestamp, even if GC has since removed the newest commits from the store.
     """
     latest = max(same, key=_reached)
-    lineages = load_chain(storage, [latest]).links[0].lineages
+    try:
+        lineages = load_chain(storage, [latest]).links[0].lineages
+    except CorruptionError:
+        return base  # A corrupt backup proves nothing, and must not prevent a new one.
     return structs.replace(base, lineages=lineages, reached=_reached(latest))
 
 
@@ -233,31 +284,37 @@ def find_base_of_window(
 
     `by_clock` means that the user specified a relative time, which rarely equals the end of a
     backup. The newest backup that ends at or before `start_ts` is then used.
+
+    If that backup is damaged, the result starts earlier, so that the new backup can be restored.
     """
     catalog = _read_catalog(storage)
-    candidates = [
+    ending = [
         backup
-        for backup in catalog.backups
-        if backup.is_whole
+        for backup in catalog.chains.oldest_first
+        if (backup.is_whole or backup.damage)
         and backup.facts.tables == subject.tables
         and backup.facts.key_check in ("", subject.key_check)  # It cannot be read with another key.
         and _find_difference(backup, subject) is None
-        and not catalog.chains.is_orphan(backup)
+        and (backup.facts.base or not catalog.chains.is_orphan(backup))
+        and (backup.facts.end_ts or 0) <= start_ts
     ]
-
-    def is_wanted(backup: BackupSummary) -> bool:
-        found = backup.facts.end_ts or 0
-        return backup in candidates and (found <= start_ts if by_clock else found == start_ts)
-
-    if (found := catalog.chains.newest(is_wanted)) is not None:
-        chain = catalog.chains.chain_of(found)
-        # The digests of an unencrypted base cannot match those of an encrypted backup, and its
-        # segments would bring their first keys into the new report.
-        has_same_key = found.facts.key_check == subject.key_check
-        loaded = load_chain(storage, chain, with_contents=has_same_key)
-        if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
-            return _create_base(found, loaded)
-    return Base(start_ts, "", "")
+    base, problem = Base(start_ts, "", ""), ""
+    if ending and (by_clock or ending[-1].facts.end_ts == start_ts):
+        wanted = ending if by_clock else [e for e in ending if e.facts.end_ts == start_ts]
+        candidates, problem = _intact_candidates(storage, catalog, wanted)
+        for found in catalog.chains.newest_first(candidates.__contains__)[:1]:
+            # The digests of an unencrypted base cannot match those of an encrypted backup, and its
+            # segments would bring their first keys into the new report.
+            has_same_key = found.facts.key_check == subject.key_check
+            try:
+                loaded = _load_intact(storage, catalog, found, with_contents=has_same_key)
+                if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
+                    base = _create_base(found, loaded)
+            except CorruptionError as e:
+                problem = str(e)
+        if problem and not base.name:
+            base = Base(0, "", f"a full backup, because {problem}")
+    return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
 
 
 def find_unfinished(
@@ -340,10 +397,8 @@ def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | No
     if facts.mode != subject.mode:
         return "holds raw data" if facts.mode == "raw" else "holds transactional data"
     if (facts.store_id or 0) != subject.store_id or (facts.cluster_id or 0) != subject.cluster_id:
-        return (
-            f"is of store {facts.store_id or '?'} of cluster {facts.cluster_id or '?'}, and this "
-            f"is store {subject.store_id} of cluster {subject.cluster_id}"
-        )
+        theirs = _name_source(facts.store_id, facts.cluster_id)
+        return f"is of {theirs}, and this is {_name_source(subject.store_id, subject.cluster_id)}"
     if subject.cf and (facts.cf or "default") != subject.cf:
         return f"is of column family {facts.cf or 'default'}, and this backup is of {subject.cf}"
     if facts.api_version is not None and facts.api_version != subject.api_version:
@@ -359,6 +414,11 @@ def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | No
     return None
 
 
+def _name_source(store_id: int | None, cluster_id: int | None) -> str:
+    cluster = f"cluster {cluster_id}" if cluster_id else "an unknown cluster"
+    return f"store {store_id} of {cluster}" if store_id else cluster
+
+
 def _no_base_error(
     storage: Storage, complete: list[BackupSummary], subject: BackupIdentity
 ) -> UsageError:
@@ -366,8 +426,9 @@ def _no_base_error(
     how_it_differs = _find_difference(newest, subject)
     return UsageError(
         f"{storage.url}: no backup can be the base of this incremental backup: {newest.name} "
-        f"{how_it_differs}. Start a new chain with a full backup (--start-ts 0), or specify "
-        "another --storage"
+        f"{how_it_differs}. To start a new chain, run the command once without --incremental and "
+        "--full-every (if they are configured, add --ignore-setting incremental,full-every), or "
+        "specify another --storage"
     )
 
 

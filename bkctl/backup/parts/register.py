@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings
+from bkctl.backup.findings import warn_if_outvoted
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
@@ -154,6 +155,9 @@ class Joining:
     def _join(self, ident: StoreIdent) -> tuple[Scope, Base, _StateFiles]:
         request = self._request
         reserved = reserve_backup(request, self._storage, ident)
+        for warning in reserved.base.warnings:
+            self._notify(warning)
+        warn_if_outvoted(self._storage, ident, self._notify)
         folder = reserved.folder
         self._held.enter_context(
             folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)

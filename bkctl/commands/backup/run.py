@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import typer
 from msgspec import Struct
 
+from bkctl.backup.destination import check_destination, remember_destination
 from bkctl.backup.finalize.report import failed_report
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
@@ -175,10 +176,12 @@ def _running(
         resume=request.resume,
         jobs=request.jobs,
     )
+    check_destination(request, notify)
     with stop_on_signal() as stop:
         try:
             progress = make_listener(reporting.progress.value, may_retry=True)
             yield with_job_count_notice(watch.listener(progress), reporting.asked_jobs), stop
+            remember_destination(request)
             errors = watch.report.errors if isinstance(watch.report, Report) else ()
             progress.gave_up([(each.start_key, each.end_key) for each in errors])
         except BkctlError as e:

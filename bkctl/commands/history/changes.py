@@ -106,7 +106,7 @@ def changes(
     start_ts, wanted = selection.checked_start(), table_filter(selection.tables)
     chosen_format = _check_format(row_format, to, as_json=output.json)
     spec = None if to is None else _check_destination(to, sources)
-    with open_history(sources, start_ts, selection.end_ts) as history:
+    with open_history(sources, start_ts, selection.end_ts, selection.tables) as history:
         selection.check_source(is_net=history.is_net)
         tables = physical_tables(history, wanted or _tables_named_by(row))
         selected = select_tables(history, tables, wanted)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, cast
 
 from msgspec import structs
@@ -79,18 +79,21 @@ class HistorySources(OptionGroup, frozen=True):
 
 
 @contextlib.contextmanager
-def open_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+def open_history(
+    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None = None
+) -> Iterator[History]:
     """Yield the history of (`start_ts`, `end_ts`] from the source that the options select.
 
     An `end_ts` of None means the newest time that the source has. Any other must not be before
-    `start_ts`. If the source starts later than a `TransactionStart`, so does the history.
+    `start_ts`. If the source starts later than a `TransactionStart`, so does the history. `rules`
+    are those of --filter, for which filtered backups can be enough.
     """
     sources = _without_overridden(sources)
     with contextlib.ExitStack() as stack:
         first, remedy = start_ts, "specify a repository with an older backup that the log continues"
         while True:
             try:
-                history = stack.enter_context(_open_source(sources, first, end_ts))
+                history = stack.enter_context(_open_source(sources, first, end_ts, rules))
                 break
             except GcPassedError as e:
                 if e.safe_point is None or e.safe_point > _latest_start(start_ts, end_ts):
@@ -125,11 +128,12 @@ def _latest_start(start_ts: int, end_ts: int | None) -> int:
 
 
 def _open_source(
-    sources: HistorySources, start_ts: int, end_ts: int | None
+    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
 ) -> contextlib.AbstractContextManager[History]:
     if sources.backups.storage is not None and not sources.db:
-        read = _backup_history if sources.log.log_url is None else _log_history
-        return read(sources, start_ts, end_ts)
+        if sources.log.log_url is None:
+            return _backup_history(sources, start_ts, end_ts, rules)
+        return _log_history(sources, start_ts, end_ts)
     start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
     if sources.db or sources.hosts.topology is not None:
         return _store_history(sources, start_ts, end_ts)
@@ -246,16 +250,20 @@ def _cluster_history(
 
 @contextlib.contextmanager
 def _backup_history(
-    sources: HistorySources, start_ts: int, end_ts: int | None
+    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
 ) -> Iterator[History]:
     from bkctl.history.sources.backups import backup_history
+    from bkctl.tidb.table_filter import TableFilter
 
+    tables = TableFilter.parse(rules) if rules else None
     if isinstance(start_ts, BeforeMillisecond):  # a backup that is listed at that time is meant
         start_ts = end_of_millisecond(start_ts + 1)
     cipher, store_id = sources.encryption.cipher(), sources.backups.store_id
     with (
         sources.backups.open(cipher) as storage,
-        backup_history(storage, start_ts, end_ts, cipher=cipher, store_id=store_id) as history,
+        backup_history(
+            storage, start_ts, end_ts, cipher=cipher, store_id=store_id, tables=tables
+        ) as history,
     ):
         yield history
 

@@ -174,10 +174,12 @@ def _make_plan(
     start_ts, recently = selection.checked_start(), parse_timestamp("-10s")
     with contextlib.ExitStack() as stack:
         # The writes after the selected ones are needed too, but backups do not have them.
-        history = stack.enter_context(open_history(sources, start_ts, None))
+        history = stack.enter_context(open_history(sources, start_ts, None, selection.tables))
         selection.check_source(is_net=history.is_net)
         if history.is_net:
-            history = stack.enter_context(open_history(sources, start_ts, selection.end_ts))
+            history = stack.enter_context(
+                open_history(sources, start_ts, selection.end_ts, selection.tables)
+            )
         end_ts = (
             history.end_ts
             if selection.end_ts is None

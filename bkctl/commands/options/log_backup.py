@@ -21,25 +21,28 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
+# A configured log would silently turn the restore of a named backup into one of a later time.
+LogUrl = Annotated[
+    str | None,
+    typer.Option(
+        "--log",
+        metavar="URL",
+        callback=only_if_given,
+        help=(
+            "URL of a log backup, as given to br log start. This option is read only from the "
+            "command line."
+        ),
+    ),
+]
+
+
 class LogOptions(OptionGroup, frozen=True):
     """Log backup
 
     The --log option, which locates a br log backup, and the keys that decrypt it.
     """
 
-    # A configured log would silently turn the restore of a named backup into one of a later time.
-    log_url: Annotated[
-        str | None,
-        typer.Option(
-            "--log",
-            metavar="URL",
-            callback=only_if_given,
-            help=(
-                "URL of a log backup, as given to br log start. This option is read only from the "
-                "command line."
-            ),
-        ),
-    ] = None
+    log_url: LogUrl = None
     log_crypter_method: Annotated[
         str | None,
         option(

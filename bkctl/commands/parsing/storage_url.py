@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import glob
+import re
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.commands.parsing.paths import expand_path
+from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -13,12 +17,31 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
+# The notations of scp and NFS, of rclone and restic, and of Windows.
+_REMOTE = re.compile(r"[^/]+@[^/]+:|\w[\w.-]*:[/~]|\[[^/]+\]:|[A-Za-z][\w.-]*:([A-Za-z]|$)|\\\\")
+
+
 def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:
     """Parse a storage URL and warn about ignored parameters. Raise UsageError if it is invalid."""
     from bkctl.storage.url import parse_storage
 
     spec = parse_storage(url)
+    if "://" not in url and _is_misleading(url):
+        if _REMOTE.match(url):
+            raise UsageError(
+                "the storage has the form HOST:PATH, but bkctl cannot reach the directories of "
+                "other hosts; mount the directory, or start a local path with ./"
+            )
+        spec = parse_storage(expand_path(url))
     for name in spec.passed_over:
         message = f"{spec.display}: ignoring the unsupported URL parameter {name}; remove it"
         log.warning("storage_option", message)
     return replace(spec, meta_cipher=meta_cipher)
+
+
+def _is_misleading(path: str) -> bool:
+    """Return whether a path seems to mean another place, and has no backups if taken literally."""
+    if not (path.startswith("~") or "$" in path or _REMOTE.match(path)):
+        return False
+    markers = ("backupmeta", "*/backupmeta", "*/backup.lock")
+    return not any(glob.glob(f"{glob.escape(path)}/{each}") for each in markers)

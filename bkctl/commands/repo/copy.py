@@ -13,6 +13,7 @@ from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.repository import OfStore, WaitLock
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.ui.metrics.outcome import Failure
@@ -101,6 +102,8 @@ def copy(
     )
     result = plan_copy(request) if dry_run else _copy(request, progress)
     warn_of_skipped((), result.warnings)
+    corrupt = ((f"{b.name}/{each.file}", each.what) for b in result.backups for each in b.findings)
+    record_corrupt_files(request.source, corrupt)
     document = copy_document(request, result)
     _record_outcome(document, result)
     if output.json:

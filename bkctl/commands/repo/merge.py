@@ -16,8 +16,10 @@ from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
+from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import CancelledError
 from bkctl.ui.metrics.outcome import Failure
@@ -159,6 +161,8 @@ def _merge(
 def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     from bkctl.ui.progress.json_progress import log_report
 
+    warn_of_skipped((), result.chain.warnings)
+    record_corrupt_files(request.storage, _corrupt_files(result))
     if result.chain.holes or result.chain.uncovered:
         load_table_names(request.storage, result.chain.backups[-1].name, request.cipher)
     for hole in result.chain.holes:
@@ -182,6 +186,15 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         _print(result)
     if result.report is not None:
         log_report(result.report)
+
+
+def _corrupt_files(result: MergeResult) -> Iterator[tuple[str, str]]:
+    yield from ((each.file, each.what) for each in result.chain.findings)
+    errors = () if result.report is None else result.report.errors
+    messages = " ".join({each.message for each in errors if each.kind == "corruption"})
+    for each in result.chain.files:
+        if each.planned.file.name in messages:
+            yield each.planned.shown_name, "a merge found it corrupt"
 
 
 def _failures(result: MergeResult) -> Iterator[Failure]:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated
 
+from bkctl.codec.duration import parse_retention
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
@@ -23,10 +24,11 @@ if TYPE_CHECKING:
 HELP = """\
 A backup is kept if a --keep option selects it, if it is pinned, or if a kept backup depends on it,
 so no backup chain is broken. Backups of different stores, modes and key ranges are evaluated
-separately, by their end time in UTC; the newest of each group is always kept. Backups that are
-corrupt, have missing files, have no base backup or end in the future are kept until bkctl delete
+separately, by their end time in UTC; the newest of each group is always kept. Backups with
+corrupt metadata, missing files, no base backup or an end in the future are kept until bkctl delete
 removes them. Backups under the storage's object lock are kept until it expires. With --store-id,
-only that store's backups are removed.
+only that store's backups are removed. A chain in which bkctl verify has found corrupt files expires
+as usual, but takes no place from an intact one.
 
 A backup that br took is removed only in favor of backups that have all of its tables, unless a DDL
 job shows that the missing tables were dropped. Only br's incremental backups and those of the
@@ -96,7 +98,8 @@ class Keep(OptionGroup, frozen=True):
             metavar="SPAN",
             help=(
                 "Keep all backups within this time span before the newest backup, such as 30d. "
-                "Units: s, m, h, d, w."
+                "Units: s, min, h, d, w, mo (31 days), y (366 days). Unlike in restic, m is "
+                "minutes."
             ),
         ),
     ] = None
@@ -114,13 +117,18 @@ class Keep(OptionGroup, frozen=True):
         from bkctl.repository.backup_dir.pins_tags import check_tag
         from bkctl.repository.retention.policy import RetentionPolicy
 
-        within = self.keep_within
+        text = self.keep_within
+        try:
+            within, within_months = (None, None) if text is None else parse_retention(text)
+        except UsageError as e:
+            raise UsageError(f"--keep-within: {e}") from None
         policy = RetentionPolicy(
             last=self.keep_last or 0,
             daily=self.keep_daily or 0,
             weekly=self.keep_weekly or 0,
             monthly=self.keep_monthly or 0,
-            within=None if within is None else duration("--keep-within", within),
+            within=within,
+            within_months=within_months,
             tags=tuple(self.keep_tag or ()),
         )
         if policy.is_empty:

@@ -29,11 +29,12 @@ from bkctl.commands.repo.verify_stores import (
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
-from bkctl.errors import BkctlError, UsageError
+from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_names
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
@@ -47,13 +48,18 @@ if TYPE_CHECKING:
     from bkctl.maintain.verify.verifier import Verifier
     from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.process.events import Listener
+    from bkctl.repository.catalog.chain import Chains
+    from bkctl.repository.catalog.summary import BackupSummary
     from bkctl.source.topology.backup_hosts import BackupHosts
     from bkctl.storage.url import StorageSpec
 
     _Compare = Callable[[Verification, StorageSpec], Verification]
 
 HELP = """\
-Verifies the newest backup, the named backups, or all backups (--all).
+With latest, verify reads what a restore would: the newest backup and its base backups. Without a
+name, it also reads the newest chain of each other store, key range and table filter. A backup with
+any other name is read without its bases. The results are recorded in the repository, for bkctl
+backup, prune and status.
 
 \b
 --level size    every file exists and has the right size, backupmeta and
@@ -123,7 +129,7 @@ BARE_OPTIONS = {"--against": AGAINST_CLUSTER}
 Names = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[NAME]...", help="Names of the backups to verify (default: the newest)."
+        metavar="[NAME]...", help="Names of the backups to verify (default: the newest chains)."
     ),
 ]
 LevelOption = Annotated[
@@ -259,7 +265,10 @@ def verify(
 
     def verify_log() -> Verification:
         with open_verifier(log_backup.spec()) as verifier:
-            return verifier.verify_log()
+            found = verifier.verify_log()
+        if warning := found.log_range and found.log_range.stall_warning(time.time()):
+            log.warning("log_stalled", warning)
+        return found
 
     if not has_backups:
         place = None if stores.remote is None else ReadPlace(reason=_LOG_IS_LOCAL)
@@ -268,18 +277,19 @@ def verify(
         spec, log_spec = backups.spec(cipher), log_backup.spec() if has_log else None
         with open_verifier(spec) as verifier, stores.reached(spec, log_spec) as (reached, readers):
             verifier.workers.hosts = readers
-            chosen = _chosen(verifier, names, backups.store_id, every=every)
+            chosen, newest = _chosen(verifier, names, backups.store_id, every=every)
             logs = sorted(verifier.nested_logs().intersection(chosen))
             others = [each for each in chosen if each not in logs]
-            run.verify_backups(verifier, spec, others, reached, is_alone=len(chosen) == 1)
+            run.verify_backups(verifier, spec, others, newest, reached, is_alone=len(chosen) == 1)
             compare = None
             if (logs or has_log) and (is_against or (level is not Level.SIZE and part is None)):
                 later = None if every else others if set(names or ()) - {LATEST} else []
                 compare = run.comparer(verifier, spec, later, reached, log_backup, backups.store_id)
-            run.verify_backups(verifier, spec, logs, None, compare, is_alone=len(chosen) == 1)
+            run.verify_logs(verifier, spec, logs, compare, is_alone=len(chosen) == 1)
             if log_spec is not None:
                 found = verify_log()
                 found = found if compare is None else compare(found, log_spec)
+                verifier.record(found, log_spec)
                 run.add(_with_place(found, readers))
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
 
@@ -303,36 +313,112 @@ class _Run:
         self._work_dir = work_dir
         self._found: list[Verification] = []
         self._documents: list[dict[str, object]] = []
+        self._done: dict[str, tuple[Verification, dict[str, object]]] = {}
 
     def verify_backups(
         self,
         verifier: Verifier,
         spec: StorageSpec,
         names: list[str],
+        newest: list[str],
         against: Against | None,
-        compare: _Compare | None = None,
         *,
         is_alone: bool,
     ) -> None:
-        """Verify the backups `names`, which `compare` also checks if they are logs.
+        """Verify the backups `names`, and the entire chains of `newest`.
 
-        One that fails does not stop the others, unless it `is_alone` in the run.
+        The first of `newest` is also in `names`, and its JSON object holds those of the others. A
+        backup that fails does not stop the others, unless it `is_alone` in the run.
         """
-        from bkctl.commands.repo.verify_log import spec_within
-        from bkctl.maintain.verify.result import failed_verification
+        chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
+        wanted = set(names)
+
+        def verified(name: str, bases: list[str] | None = None) -> dict[str, object]:
+            if name not in self._done:
+                is_named = name in wanted
+                check = partial(
+                    verifier.verify, against=against if is_named else None, needs_key=is_named
+                )
+                found = self._attempt(name, check, is_alone=is_alone and is_named)
+                for base in bases or ():
+                    verified(base)
+                if bases is not None:
+                    found = found.with_bases([self._done[base][0] for base in bases])
+                if is_named or bases is not None:
+                    found = self._with_rows(found, spec, verifier.workers)
+                verifier.record(found)
+                if is_named and bases is None and name in known:
+                    found = self._noting_bases(found, chains, known[name], wanted)
+                found = _with_place(self._with_tables(found, spec), verifier.workers.hosts)
+                self._done[name] = found, self._report(found)
+            return self._done[name][1]
+
+        def with_chain(name: str) -> dict[str, object]:
+            bases = [each.name for each in chains.ancestry(known.get(name))][:0:-1]
+            document = verified(name, bases)
+            if name in known and chains.is_orphan(known[name]) and document["status"] == "ok":
+                log.warning(
+                    "notice",
+                    f"backup {name} cannot be restored, because its base backup is missing",
+                )
+            return document | ({"bases": list(map(verified, bases))} if bases else {})
 
         for name in names:
-            try:
-                with naming_region_map(self._stores.region_map):
-                    found = verifier.verify(name, self._listener(), against)
-                if compare is not None:
-                    found = compare(found, spec_within(spec, name))
-            except BkctlError as e:
-                if is_alone:
-                    raise
-                found = failed_verification(name, self._level, e)
-            found = self._with_tables(self._with_rows(found, spec, verifier.workers), spec)
-            self.add(_with_place(found, verifier.workers.hosts))
+            document = with_chain(name) if name in newest else verified(name)
+            if newest[1:] and name == newest[0]:
+                document |= {"other_chains": list(map(with_chain, newest[1:]))}
+            self._documents.append(document)
+
+    def _noting_bases(
+        self, found: Verification, chains: Chains, backup: BackupSummary, read: set[str]
+    ) -> Verification:
+        """Say so if some base backups of `backup` are not among those that this run has `read`."""
+        unread = [each for each in chains.ancestry(backup) if each.name not in read]
+        if not unread:
+            return found
+        for each in unread:
+            if each.is_complete and each.damage:
+                message = f"an earlier check found that its base backup {each.name} is corrupt"
+                log.warning("damaged_backup", f"{found.name}: {message}", name=each.name)
+        notice = (
+            f"the files of its base backups were not read ({format_names([e.name for e in unread])}"
+            "); name them too, or verify latest"
+        )
+        return structs.replace(found, notices=(*found.notices, notice))
+
+    def verify_logs(
+        self,
+        verifier: Verifier,
+        spec: StorageSpec,
+        names: list[str],
+        compare: _Compare | None,
+        *,
+        is_alone: bool,
+    ) -> None:
+        """Verify the log backups `names` in the repository, and `compare` them."""
+        from bkctl.commands.repo.verify_log import spec_within
+
+        def check(name: str, listener: Listener) -> Verification:
+            found = verifier.verify(name, listener)
+            return found if compare is None else compare(found, spec_within(spec, name))
+
+        for name in names:
+            found = self._attempt(name, check, is_alone=is_alone)
+            verifier.record(found, spec_within(spec, name))
+            self.add(_with_place(self._with_tables(found, spec), verifier.workers.hosts))
+
+    def _attempt(
+        self, name: str, check: Callable[[str, Listener], Verification], *, is_alone: bool
+    ) -> Verification:
+        from bkctl.maintain.verify.result import failed_verification
+
+        try:
+            with naming_region_map(self._stores.region_map):
+                return check(name, self._listener())
+        except BkctlError as e:
+            if is_alone or isinstance(e, CancelledError):
+                raise
+            return failed_verification(name, self._level, e)
 
     def comparer(
         self,
@@ -359,17 +445,21 @@ class _Run:
 
     def add(self, found: Verification) -> None:
         """Keep a verification for the outcome, and print it unless the output is JSON."""
+        self._documents.append(self._report(found))
+
+    def _report(self, found: Verification) -> dict[str, object]:
         from bkctl.ui.reports.verifications import print_verification, verification_document
 
         self._found.append(found)
-        self._documents.append(verification_document(found))
         if not self._is_json:
             print_verification(Page.of_stdout(), found)
+        return verification_document(found)
 
     def finish(self, *, is_list: bool) -> None:
         """Record the outcome, print the JSON output, and exit with the code of the worst result."""
         document = self._documents if is_list else self._documents[0]
-        _record_outcome(self._found, document)
+        name = str(self._documents[0]["name"]) if len(self._documents) == 1 else ""
+        _record_outcome(self._found, document, name)
         if self._is_json:
             print_json(document)
         if code := _exit_code(self._found):
@@ -383,7 +473,7 @@ class _Run:
     def _with_rows(
         self, found: Verification, spec: StorageSpec, workers: VerifyWorkers
     ) -> Verification:
-        if self._level is not Level.ROWS or found.log_range is not None:
+        if self._level is not Level.ROWS or found.level is Level.SHA256 or found.log_range:
             return found
         from bkctl.commands.repo.verify_rows import with_row_check
 
@@ -414,10 +504,17 @@ def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:
 
 def _chosen(
     verifier: Verifier, names: list[str] | None, store_id: int | None, *, every: bool
-) -> list[str]:
-    """Return the names of the backups to verify, each once."""
-    chosen = verifier.all_names(store_id) if every else names or [LATEST]
-    return list(dict.fromkeys(verifier.newest(store_id) if n == LATEST else n for n in chosen))
+) -> tuple[list[str], list[str]]:
+    """Return the backups that were asked for, each once, and those whose chains are to be read."""
+    chosen, newest = verifier.all_names(store_id) if every else names or [LATEST], []
+    if LATEST in chosen:
+        newest = verifier.newest(store_id, of_each_chain=not names)
+    if every or newest:
+        catalog = verifier.catalog
+        skips_encrypted = bool(newest and catalog.chains.series())
+        for each in (*catalog.access_warnings, *(catalog.key_warnings if skips_encrypted else ())):
+            log.warning("notice", each)
+    return list(dict.fromkeys(newest[0] if each == LATEST else each for each in chosen)), newest
 
 
 def _targets(
@@ -433,7 +530,7 @@ def _targets(
     return names_backups, True
 
 
-def _record_outcome(found: list[Verification], document: object) -> None:
+def _record_outcome(found: list[Verification], document: object, name: str) -> None:
     """Log whether each backup passed verification, and record the totals for the user's hooks and
     the metrics file.
 
@@ -457,7 +554,7 @@ def _record_outcome(found: list[Verification], document: object) -> None:
     compared = [comparison for each in found for comparison in each.log_comparisons]
     tasks.record_result(
         document,
-        name=found[0].name if len(found) == 1 else "",
+        name=name,
         files=sum(each.files for each in found),
         size=sum(each.checked_bytes for each in found),
         errors=(failure for each in found for failure in failures(each)),

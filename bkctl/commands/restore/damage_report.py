@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count
@@ -55,11 +56,12 @@ def warn_of_filter(request: RestoreRequest, plan: RestorePlan) -> None:
         )
 
 
-def advise_skip_damaged(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
-    """Name `--skip-damaged` if it would get past the corruption that stopped the restore."""
+def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
+    """Record the corruption that stopped a restore, and name `--skip-damaged` if that helps."""
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
     from bkctl.restore.plan import is_in_metadata
 
+    record_corrupt_files(request.storage, ((each.file, each.what) for each in findings))
     if findings and not (request.skips_damaged or any(map(is_in_metadata, findings))):
         first = "restore into a new directory without --update, and " if request.update else ""
         log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")

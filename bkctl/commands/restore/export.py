@@ -16,6 +16,7 @@ from bkctl.commands.framework.declare import (
 from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
+from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore.export_options import ExportOptions, check_source_options, reads_stores
 from bkctl.commands.restore.export_report import exit_code, print_report
 from bkctl.commands.restore.export_sources import (
@@ -153,11 +154,10 @@ def _reading_hosts(
     options: ExportOptions, cluster: RemoteCluster | None, folder: StorageSpec
 ) -> contextlib.AbstractContextManager[BackupHosts | None]:
     """Return the hosts that may export a backup to `folder`, or None if there is no such work."""
-    from bkctl.storage.url import parse_storage
 
     if cluster is None or options.dry_run:
         return contextlib.nullcontext()
-    source = parse_storage(required("--storage", options.backups.storage))
+    source = parse_storage_option(required("--storage", options.backups.storage))
     return reading_hosts(cluster, source, folder, ["pyarrow"], options.access.priority)
 
 

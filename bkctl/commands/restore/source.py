@@ -36,7 +36,7 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
     name, at, store_id = request.name, request.at, request.store_id
     with open_storage(request.storage) as storage:
         if not keys.named:
-            chain = read_catalog(storage).resolve(name, at, prefer_whole=True, store_id=store_id)
+            chain = read_catalog(storage).resolve(name, at, store_id=store_id)
             return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
         reader = open_chain(storage, name, at, store_id=store_id, cipher=request.cipher)
         skips_damaged = request.skips_damaged

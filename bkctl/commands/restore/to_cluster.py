@@ -223,7 +223,7 @@ def into_cluster(
     for message in failures:
         log.error("settings", message)
     if result.findings or result.differences:
-        damage_report.advise_skip_damaged(request.what, result.findings)
+        damage_report.report_corruption(request.what, result.findings)
         if result.findings and result.cluster_id and not request.what.skips_damaged:
             log.info("notice", "to restore into the same cluster again, add --into-nonempty")
         return 5

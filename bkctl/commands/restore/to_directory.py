@@ -13,9 +13,9 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.restore.damage_report import (
-    advise_skip_damaged,
     print_ranges,
     ranges_document,
+    report_corruption,
     warn_of_damage,
     warn_of_gaps,
 )
@@ -68,7 +68,7 @@ def into_directory(
         result = _restore(request, progress, as_json)
         findings, is_partial = result.findings, result.plan.is_inexact
     if findings:
-        advise_skip_damaged(request, findings)
+        report_corruption(request, findings)
         return _DAMAGED
     return _PARTIAL if is_partial else 0
 

@@ -114,7 +114,7 @@ def into_tidb(
     for message in result.problems:
         log.warning("note", message)
     if result.findings or result.is_different:
-        damage_report.advise_skip_damaged(what, result.findings)
+        damage_report.report_corruption(what, result.findings)
         return _DIFFERENT
     return _PARTIAL if result.left_out or document["status"] == "partial" else 0
 

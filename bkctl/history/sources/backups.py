@@ -31,6 +31,7 @@ from bkctl.tidb.schema.meta_reader import (
     TableInfo,
     to_json,
 )
+from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, hash_range
 
 if TYPE_CHECKING:
@@ -52,14 +53,17 @@ def backup_history(
     *,
     cipher: Cipher | None = None,
     store_id: int | None = None,
+    tables: TableFilter | None = None,
 ) -> Iterator[History]:
     """Yield the difference between the newest backups at or before `start_ts` and `end_ts`.
 
     An `end_ts` of None means the newest backup. The history has the backups' own times. Raise
-    UsageError unless there are two such backups of one cluster.
+    UsageError unless there are two such backups of one cluster. Filtered backups count if they have
+    all of the `tables`.
     """
     old, new = (
-        open_chain(storage, at=ts, store_id=store_id, cipher=cipher) for ts in (start_ts, end_ts)
+        open_chain(storage, at=ts, store_id=store_id, cipher=cipher, tables=tables)
+        for ts in (start_ts, end_ts)
     )
     _check_comparable(storage.url, old, new)
     with contextlib.closing(ChainValues(storage, old)) as old_values:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from bkctl.mvcc.entries.accounting import Accounting
 
 WRITE, DEFAULT = "write", "default"
+WRONG_HASH = "the file's SHA-256 does not match backupmeta"
 _CHUNK = 1 << 20
 
 Advance = Callable[[int, int], None]
@@ -135,7 +136,7 @@ class PairCheck:
             if not file.sha256:
                 self._add_finding(file, "backupmeta has no SHA-256 for this file")
             elif hashing.digest() != file.sha256:
-                self._add_finding(file, "the file's SHA-256 does not match backupmeta")
+                self._add_finding(file, WRONG_HASH)
             self.checked_bytes += reader.size
 
     def _check_plain(self, file: BackupFile, reader: HashingReader) -> None:

@@ -40,13 +40,19 @@ _LEAST_BYTES, _USUAL_BYTES = 8 << 20, 256 << 20
 def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
     """Return the backups whose data the log reaches, best first.
 
-    The best is the newest that ends within the log. Of others, it reaches only the recovery point.
+    The best is the newest of the entire cluster that ends within the log. Of those that end later,
+    the log reaches only the recovery point.
     """
     end_ts = log.range.end_ts
     found = (each for each in usable_bases(catalog, log) if each.facts.reach <= end_ts)
     return sorted(
         found,
-        key=lambda each: ((each.facts.end_ts or 0) <= end_ts, each.as_of, each.created),
+        key=lambda each: (
+            each.facts.scope.is_unlimited,
+            (each.facts.end_ts or 0) <= end_ts,
+            each.as_of,
+            each.created,
+        ),
         reverse=True,
     )
 
@@ -56,7 +62,7 @@ def bases_before(
 ) -> list[BackupSummary]:
     """Return the backups that end in the log and before `ts`, best first.
 
-    The best is the newest that has the keys of `later`, or of the whole cluster without it.
+    The best is the newest intact one with the keys of `later`, or of the whole cluster without it.
     """
 
     def has_all_keys(backup: BackupSummary) -> bool:
@@ -67,7 +73,11 @@ def bases_before(
         return not is_other_store and (facts.scope.is_unlimited or _is_alike(backup, later))
 
     found = (each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) < ts)
-    return sorted(found, key=lambda each: (has_all_keys(each), each.facts.end_ts), reverse=True)
+    return sorted(
+        found,
+        key=lambda each: (has_all_keys(each), not catalog.chains.problem(each), each.facts.end_ts),
+        reverse=True,
+    )
 
 
 def _is_alike(one: BackupSummary, other: BackupSummary) -> bool:

@@ -159,7 +159,11 @@ def _all(
         each.name: "its base backup is missing"
         for each in finished
         if catalog.chains.is_orphan(each)
-    } | {each.name: each.remark for each in finished if each.state is BackupState.ENCRYPTED}
+    } | {
+        each.name: each.remark
+        for each in finished
+        if each.state in (BackupState.ENCRYPTED, BackupState.UNREADABLE)
+    }
     chosen = tuple(backup for backup in finished if backup.name not in left_out)
     return chosen, tuple(sorted(left_out.items()))
 

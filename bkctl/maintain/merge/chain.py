@@ -64,6 +64,7 @@ class MergeChain(Struct, frozen=True):
     - `stopped`: the newest backup has the last writes of stopped stores.
     - `excluded`: the keys that the newest backup's `--filter` did not select.
     - `samples`: the objects that show whether another host can read the chain.
+    - `warnings`: the warnings about the choice of `latest`.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -84,6 +85,7 @@ class MergeChain(Struct, frozen=True):
     stopped: bool = False
     excluded: KeySet = NO_KEYS
     samples: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_raw(self) -> bool:
@@ -134,7 +136,8 @@ def read_chain(
     Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
     StorageError if the storage fails.
     """
-    backups = read_catalog(storage).resolve(name, store_id=store_id)
+    catalog = read_catalog(storage)
+    backups = catalog.resolve(name, store_id=store_id)
     if backups[0].facts.is_partial:
         raise UsageError(
             f"{storage.url}: cannot merge: backup {backups[0].name} is partial because its store "
@@ -181,6 +184,7 @@ def read_chain(
         (newest := loaded.backups[-1].report) is not None and newest.stopped,
         coverage.excluded,
         tuple(chain_samples(loaded.backups)),
+        catalog.choice_warnings(backups[-1], name, store_id=store_id),
     )
 
 

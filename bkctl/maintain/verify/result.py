@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.consistency.report import RowReport
 from bkctl.errors import BkctlError
@@ -11,6 +14,8 @@ from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.compare.replay_report import LogComparison
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.source.model.replica_check import ReplicaCheck
@@ -20,10 +25,12 @@ class PartRead(Struct, frozen=True):
     """Records that only a subset of a backup's files was verified.
 
     `part` describes the subset, such as `2/7`, and `files` counts the files that were read.
+    For a backup, `names` are these files.
     """
 
     part: str
     files: int
+    names: frozenset[str] = frozenset()
 
 
 class Verification(Struct, frozen=True):
@@ -45,6 +52,7 @@ class Verification(Struct, frozen=True):
     - `log_comparisons`: the comparisons of a log with later backups or with stores.
     - `log_range`: the times that a br log backup covers.
     - `read_on`: where the files were read, if hosts were available for that.
+    - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
     """
 
     name: str
@@ -68,6 +76,7 @@ class Verification(Struct, frozen=True):
     replicas: ReplicaCheck | None = None
     log_comparisons: tuple[LogComparison, ...] = ()
     read_on: ReadPlace | None = None
+    corrupt: tuple[OpenFinding, ...] = ()
 
     @property
     def status(self) -> str:
@@ -83,6 +92,17 @@ class Verification(Struct, frozen=True):
         if self.rows is not None and self.rows.findings:
             return "inconsistent"
         return "failed" if self.errors else "ok"
+
+    def with_bases(self, bases: Sequence[Verification]) -> Verification:
+        """Return the result for the entire chain, given those of the base backups."""
+        damages, errors = list(self.damages), list(self.errors)
+        for base in bases:
+            unusable = f"its base backup {base.name} is not usable: "
+            if base.corrupt and not any(each.what.startswith(unusable) for each in damages):
+                damages.append(Finding(META_NAME, None, unusable + base.corrupt[0].message))
+            elif base.errors:
+                errors.append(f"its base backup {base.name} could not be verified")
+        return replace(self, damages=tuple(damages), errors=tuple(errors))
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""

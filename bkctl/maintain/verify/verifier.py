@@ -12,8 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from bkctl.errors import CorruptionError, UsageError
-from bkctl.maintain.check.file import Finding, group_files_by_range
+from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.maintain.check.file import WRONG_HASH, Finding, group_files_by_range
 from bkctl.maintain.check.log_backup import LogChecker
 from bkctl.maintain.check.metadata import check_metadata
 from bkctl.maintain.compare.chain_plan import Chain, read_chain
@@ -23,17 +23,26 @@ from bkctl.maintain.compare.comparison_plan import (
 from bkctl.maintain.compare.difference_counts import Differences
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.messages import CheckJob, JobResult
+from bkctl.maintain.verify.records import record_backup, record_comparisons, record_files
 from bkctl.maintain.verify.result import PartRead, Verification
 from bkctl.maintain.verify.store_comparison import StoreComparison
 from bkctl.maintain.verify.subset import Subset
 from bkctl.maintain.verify.workers import VerifyWorkers
-from bkctl.process.events import Listener
+from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.chain_coverage import ChainSoFar
+from bkctl.repository.catalog.checks import (
+    NOT_RECORDED,
+    CheckRecords,
+    FindingKind,
+    OpenFinding,
+    log_subject,
+)
+from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import (
     Catalog,
     RootBackupDir,
@@ -44,7 +53,7 @@ from bkctl.repository.catalog.listing import (
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.repository.log.backup import find_log
+from bkctl.repository.log.backup import find_log, read_log_meta
 from bkctl.repository.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.topology.backup_hosts import sample_objects
@@ -107,23 +116,57 @@ class Verifier:
             self.workers.pool.terminate()
         self._storage.close()
 
-    def newest(self, store_id: int | None = None) -> str:
-        """Return the name of the most recently finalized backup; raise UsageError if none exists.
+    @property
+    def catalog(self) -> Catalog:
+        """The repository's backups and findings, as they were before the first verification."""
+        self._catalog = self._catalog or read_catalog(self._storage)
+        return self._catalog
 
-        `store_id` limits the choice to one store.
+    def newest(self, store_id: int | None = None, *, of_each_chain: bool = False) -> list[str]:
+        """Return the backup that `restore latest` takes, and then others that are also the newest.
+
+        These are a later backup of the same data that is corrupt or partial, and, with
+        `of_each_chain` or if `latest` is ambiguous, the newest backups of other data. `store_id`
+        limits the choice to one store. Raise UsageError if there is no backup.
         """
-        found = self._complete(store_id)
-        logs = {each.name for each in self._read_catalog().backups if each.state is BackupState.LOG}
-        return max([each for each in found if each[1] not in logs] or found)[1]
+        chains = self.catalog.chains
+        series = sorted(chains.series(store_id), key=lambda own: -max(e.created for e in own))
+        if not series:
+            return [max(self._complete(store_id))[1]]
+        try:
+            found = [chains.select(store_id=store_id)]
+        except (UsageError, CorruptionError, StorageError):
+            found, of_each_chain = [], True
+        for backups in series:
+            last = max(backups, key=lambda each: (each.as_of, each.is_whole))
+            if of_each_chain or not last.facts.mode or series_key(last) == series_key(found[0]):
+                latest = chains.latest_of(backups) or last
+                found += [latest, last] if last.as_of > latest.as_of else [latest]
+        return list(dict.fromkeys(each.name for each in found))
+
+    def record(self, found: Verification, log: StorageSpec | None = None) -> None:
+        """Record the verification of a backup, or of the log backup at `log`, in the repository."""
+        records, before = CheckRecords(self._storage), tuple[OpenFinding, ...]()
+        try:
+            if log is not None and found.log_range is not None:
+                with open_storage(log) as storage:
+                    meta = read_log_meta(find_log(storage))
+                subject = log_subject(meta.cluster_id, meta.start_version)
+                record_files(records, subject, before := records.findings(subject), found)
+                record_comparisons(records, self.catalog, found)
+            for backup in self.catalog.backups if log is None else ():
+                if backup.name == found.name and backup.is_complete:
+                    before = backup.findings
+                    record_backup(records, backup, found)
+        except StorageError as e:
+            # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
+            message = f"{found.name}: {NOT_RECORDED}: {e}"
+            self._notify(message if before or found.status != "ok" else Routine(message))
 
     def nested_logs(self) -> set[str]:
         """Return the names of the br log backups in the repository's directories."""
-        logs = (each.name for each in self._read_catalog().backups if each.state is BackupState.LOG)
+        logs = (each.name for each in self.catalog.backups if each.state is BackupState.LOG)
         return {e for e in logs if not isinstance(open_backup(self._storage, e), RootBackupDir)}
-
-    def _read_catalog(self) -> Catalog:
-        self._catalog = self._catalog or read_catalog(self._storage)
-        return self._catalog
 
     def all_names(self, store_id: int | None = None) -> list[str]:
         """Return the sorted names of all complete backups, or of those of `store_id`."""
@@ -141,7 +184,7 @@ class Verifier:
             )
         if store_id is None:
             return found
-        of_store = {backup.name for backup in self._read_catalog().of_store(store_id).backups}
+        of_store = {backup.name for backup in self.catalog.of_store(store_id).backups}
         found = [(when, name) for when, name in found if name in of_store]
         if not found:
             raise UsageError(
@@ -158,8 +201,17 @@ class Verifier:
             found.append((single.modified, root_name(self._storage)))
         return found
 
-    def verify(self, name: str, listener: Listener, against: Against | None = None) -> Verification:
+    def verify(
+        self,
+        name: str,
+        listener: Listener,
+        against: Against | None = None,
+        *,
+        needs_key: bool = True,
+    ) -> Verification:
         """Verify the backup `name` and, if `against` specifies stores, compare it with them.
+
+        Unless it `needs_key`, a backup with another encryption key is checked by its hashes.
 
         Raise UsageError if no complete backup has this name or it cannot be verified with these
         options, and StorageError if the repository fails. Errors from opening a store propagate.
@@ -169,7 +221,7 @@ class Verifier:
         description = check_metadata(backup_dir, schemas=True)
         meta = description.meta
         if meta is not None and meta.start_version and not meta.end_version:
-            summary = self._read_catalog().chains.look_up(name)
+            summary = self.catalog.chains.look_up(name)
             if summary.state is BackupState.LOG:
                 if against is not None and isinstance(backup_dir, RootBackupDir):
                     raise UsageError(
@@ -182,15 +234,25 @@ class Verifier:
         differences: Differences | None = None
         replicas: ReplicaCheck | None = None
         part_read: PartRead | None = None
+        level, notices = self._level, _extra_files_notice(description.extra_files)
+        corrupt = _to_record(description.findings, Level.SIZE)
         if meta is not None:
-            if self._level is Level.DEEP or against is not None or self._cipher is not None:
-                check_key(backup_dir.where, backup_dir.open_file, meta.files, self._cipher)
-            jobs = self._check_jobs(name, meta)
+            try:
+                if level is Level.DEEP or against is not None or self._cipher is not None:
+                    check_key(backup_dir.where, backup_dir.open_file, meta.files, self._cipher)
+            except UsageError as e:
+                if needs_key:
+                    raise
+                level = Level.SHA256 if level is Level.DEEP else level
+                notices += (f"its records were not checked: {e}",)
+            jobs = self._check_jobs(name, meta, level)
             if self._subset is not None:
-                part_read = PartRead(self._subset.text, sum(len(job.files) for job in jobs))
+                read = frozenset(file.name for job in jobs for file in job.files)
+                part_read = PartRead(self._subset.text, len(read), read)
             samples = self._spec, sample_objects(backup_dir, meta.files)
             hosts = self.workers.hosts_reaching(samples) if jobs else None
             results += self.workers.run(jobs, meta, listener, hosts=hosts)
+            corrupt = _to_record([f for each in results for f in each.findings], level) | corrupt
             if against is not None:
                 compared = StoreComparison(
                     self._spec, self.workers, against, listener, self._cipher, self._notify
@@ -206,7 +268,8 @@ class Verifier:
         files = () if meta is None else meta.files
         return Verification(
             name=name,
-            level=self._level,
+            level=level,
+            corrupt=tuple(corrupt.values()),
             files=len(files),
             checked_bytes=sum(result.checked_bytes for result in results),
             # The size check, the content check and the comparison may report the same finding.
@@ -218,7 +281,7 @@ class Verifier:
             holes=holes,
             uncovered=uncovered,
             part_read=part_read,
-            notices=_extra_files_notice(description.extra_files),
+            notices=notices,
             damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
             lost=() if description.report is None else description.report.lost,
             uncertain=() if description.report is None else description.report.uncertain,
@@ -251,6 +314,7 @@ class Verifier:
             part_read=None if subset is None else PartRead(subset.text, checked.files_read),
             notices=tuple(checked.notices),
             log_range=checked.range,
+            corrupt=tuple(_to_record(checked.findings, level).values()),
         )
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
@@ -262,7 +326,7 @@ class Verifier:
         A missing base is not reported if the backup was taken with explicit timestamps and names no
         base. Nor is it reported if the storage URL points directly at a single br backup.
         """
-        chains = self._read_catalog().chains
+        chains = self.catalog.chains
         backup = chains.look_up(name)
         try:
             chain = chains.chain_of(backup)
@@ -300,10 +364,10 @@ class Verifier:
             so_far = self._so_far[link.name] = so_far.with_link(link)
         return so_far
 
-    def _check_jobs(self, name: str, meta: BackupMeta) -> list[CheckJob]:
-        if self._level is Level.SIZE:
+    def _check_jobs(self, name: str, meta: BackupMeta, level: Level) -> list[CheckJob]:
+        if level is Level.SIZE:
             return []
-        deep = self._level is Level.DEEP
+        deep = level is Level.DEEP
         pairs = group_files_by_range(meta.files, meta.is_raw_kv)
         if self._subset is not None:
             pairs = self._subset.of(name, pairs)
@@ -329,12 +393,24 @@ class Verifier:
         """
         if not meta.start_version:
             return None, ""
-        chains = self._read_catalog().chains
+        chains = self.catalog.chains
         try:
             summaries = chains.chain_of(chains.look_up(name))
             return read_chain(self._storage, summaries, self._cipher, against.safe_point), ""
         except (CorruptionError, UsageError) as e:
             return None, str(e)
+
+
+def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:
+    """Return one finding for each corrupt file that a verification at `level` has found."""
+    by_file: dict[str, OpenFinding] = {}
+    for each in sorted(findings, key=lambda each: each.what != WRONG_HASH):
+        lowest = Level.SHA256 if level is Level.DEEP and each.what == WRONG_HASH else level
+        # The description of an invalid record can quote a key, even of an encrypted backup.
+        message = f"{each.file}: has invalid records" if lowest is Level.DEEP else str(each)
+        found = OpenFinding(FindingKind.FILES, message, time.time(), each.file, lowest.value)
+        by_file.setdefault(each.file, found)
+    return by_file
 
 
 def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:

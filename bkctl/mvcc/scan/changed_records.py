@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
-from bkctl.errors import CorruptionError, NoBaseError, StorageError
+from bkctl.errors import CorruptionError, NoBaseError, StorageError, unreadable_base
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts, encode_ts
 from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords
@@ -259,7 +259,7 @@ class _ChainSide:
                 return False
             self._buffer(*read)
         except (CorruptionError, StorageError) as e:
-            raise NoBaseError(f"the base backup cannot be read: {e}") from None
+            raise unreadable_base(e) from None
         return self.fill()
 
     def _buffer(self, keys: ByteStrings, values: ByteStrings) -> None:

@@ -27,7 +27,7 @@ import numpy as np
 
 from bkctl.codec.sorted_strings import search, unequal
 from bkctl.codec.strings import I64, ByteStrings, Mask
-from bkctl.errors import CorruptionError, NoBaseError, StorageError
+from bkctl.errors import CorruptionError, StorageError, unreadable_base
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps, with_timestamps
 from bkctl.mvcc.format.write import PUT
@@ -143,5 +143,5 @@ class ValueComparison:
                     return False
                 self._keys, self._values = read
         except (CorruptionError, StorageError) as e:
-            raise NoBaseError(f"the base backup cannot be read: {e}") from None
+            raise unreadable_base(e) from None
         return True

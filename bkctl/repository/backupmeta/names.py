@@ -3,6 +3,7 @@
 repository/
   bkctl.lock       the exclusive repository lock
   .bkctl-locks/    the locks of runs that may write concurrently
+  .bkctl-checks/   what verifications have found
   <backup name>/
     backup.lock    who started the backup; written first
     *.sst          {store}_{region}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst;
@@ -32,6 +33,7 @@ KEY_CHECK_SETTING = "crypter.key (a hash of it)"
 """The setting in backup.lock that holds a fingerprint of the encryption key."""
 REPOSITORY_LOCK_NAME = "bkctl.lock"
 LOCKS_FOLDER = ".bkctl-locks"
+CHECKS_FOLDER = ".bkctl-checks"
 MAX_BACKUP_NAME_BYTES = 200
 LATEST = "latest"
 """The alias that commands accept for the newest backup."""

@@ -11,16 +11,27 @@ form trees. A backup whose base is missing is an orphan and cannot be restored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from difflib import get_close_matches
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import DamagedBackupError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
-from bkctl.repository.catalog.latest import check_unambiguous, store_states, without_br_subsets
+from bkctl.repository.catalog.latest import (
+    check_unambiguous,
+    has_tables,
+    replaced_clusters,
+    series_key,
+    store_states,
+    without_br_subsets,
+)
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+
+if TYPE_CHECKING:
+    from bkctl.tidb.table_filter import TableFilter
 
 
 class ChainNode(Struct, frozen=True):
@@ -44,6 +55,7 @@ class Chains:
         self._states = store_states(each for each in self._by_name.values() if each.is_complete)
         self._bases: dict[str, BackupSummary] = {}
         self._orphans: set[str] = set()
+        self._corrupt = {name: each for name, each in self._by_name.items() if each.damage}
         self._ending: dict[int | None, list[BackupSummary]] = {}
         for backup in self._by_name.values():
             self._ending.setdefault(backup.facts.end_ts, []).append(backup)
@@ -58,6 +70,8 @@ class Chains:
             self._orphans.add(backup.name)
             return
         self._bases[backup.name] = base
+        if base.name in self._corrupt:
+            self._corrupt[backup.name] = self._corrupt[base.name]
         if base.name in self._orphans:
             self._orphans.add(backup.name)
 
@@ -84,7 +98,7 @@ class Chains:
 
     def _preference(
         self, base: BackupSummary, named: str = ""
-    ) -> tuple[bool, bool, bool, bool, float, bool, str]:
+    ) -> tuple[bool, bool, bool, bool, bool, float, bool, str]:
         """Rank `base` as a candidate for the base of an incremental backup; the highest rank wins.
 
         A complete backup with an intact, short chain ranks highest. `named` is the base name that
@@ -94,6 +108,7 @@ class Chains:
         return (
             base.is_complete,
             base.name not in self._orphans,
+            base.name not in self._corrupt,
             not base.facts.is_lacking,
             base.facts.kind != "incr",
             base.created,
@@ -127,6 +142,34 @@ class Chains:
         """Return whether a base backup is missing anywhere in the chain of `backup`."""
         return backup.name in self._orphans
 
+    def problem(self, backup: BackupSummary) -> str:
+        """Return what is known to keep `backup` from being restored, or ""."""
+        if (corrupt := self._corrupt.get(backup.name)) is not None:
+            return f"{corrupt.name} is corrupt: {corrupt.damage}"
+        return f"the base backup of {backup.name} is missing" if self.is_orphan(backup) else ""
+
+    def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
+        """Group the published backups by the data that they are of, each group oldest first."""
+        groups: dict[object, list[BackupSummary]] = {}
+        for backup in self._by_name.values():
+            is_published = backup.state in (BackupState.COMPLETE, BackupState.DAMAGED)
+            if is_published and (store_id is None or backup.is_of(store_id)):
+                groups.setdefault(series_key(backup), []).append(backup)
+        return list(groups.values())
+
+    def latest_of(self, backups: Iterable[BackupSummary]) -> BackupSummary | None:
+        """Return the backup that `latest` means among backups of the same data, or None."""
+        whole = [each for each in backups if each.is_whole]
+        return max(whole, key=lambda e: (not e.facts.is_lacking, self._order(e)), default=None)
+
+    def expected_of(self, oldest_first: Sequence[BackupSummary]) -> BackupSummary:
+        """Do as `latest_of` does, but do not skip a newer backup because it is corrupt."""
+        latest = self.latest_of(oldest_first)
+        if latest is None:
+            return oldest_first[-1]
+        corrupt = (each for each in reversed(oldest_first) if each.state is BackupState.DAMAGED)
+        return next((each for each in corrupt if each.as_of > latest.as_of), latest)
+
     def base_of(self, backup: BackupSummary) -> BackupSummary | None:
         """Return the backup that an incremental backup directly depends on.
 
@@ -146,6 +189,8 @@ class Chains:
             if first.br_tables is not None:
                 wanted = f"of {first.br_tables.describe()} that ends at {first.start_ts}"
             named = self._by_name.get(first.base)
+            if named is not None and named.state is BackupState.UNREADABLE:
+                raise StorageError(named.remark)
             if named is not None and named.is_complete:
                 wanted += " (the backup that now has this name is a different one)"
             raise UsageError(
@@ -163,20 +208,13 @@ class Chains:
             yield backup
             backup = self._bases.get(backup.name)
 
-    def look_up(
-        self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
-    ) -> BackupSummary:
+    def look_up(self, name: str, *, store_id: int | None = None) -> BackupSummary:
         """Return the backup called `name`, even if it is unfinished or corrupt.
 
-        The name `latest` means the newest complete backup. In that case, `store_id` limits the
-        choice to one store, and `prefer_whole` prefers backups that were taken without key limits
-        or `--filter`.
-
-        Raise UsageError if there is no such backup, or if `latest` matches backups of several
-        stores. Raise DamagedBackupError if `latest` finds only corrupt backups.
+        For the name `latest`, do as `select` does. Raise UsageError if there is no such backup.
         """
         if name == LATEST:
-            return self._newest(self._complete(store_id), prefer_whole)
+            return self.select(store_id=store_id)
         backup = self._by_name.get(name)
         if backup is None:
             close = get_close_matches(name, self._by_name, 1)
@@ -184,16 +222,11 @@ class Chains:
             raise UsageError(f"{self._where}: there is no backup {name!a}; {hint}")
         return backup
 
-    def find(
-        self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
-    ) -> BackupSummary:
-        """Return the finished backup called `name`, or the newest complete backup for `latest`.
-
-        For `latest`, `store_id` limits the choice to one store, and `prefer_whole` prefers backups
-        that were taken without key limits or `--filter`. Raise UsageError if there is no such
-        backup or it is unfinished.
-        """
-        backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
+    def find(self, name: str, *, store_id: int | None = None) -> BackupSummary:
+        """Do as `look_up` does, but raise an error for an unfinished or unreadable backup."""
+        backup = self.look_up(name, store_id=store_id)
+        if backup.state is BackupState.UNREADABLE:
+            raise StorageError(backup.remark)
         if backup.state is BackupState.UNFINISHED:
             started_by = f" (started by {backup.claimed_by})" if backup.claimed_by else ""
             raise UsageError(
@@ -210,15 +243,25 @@ class Chains:
         """
         return self._states.get(backup.name, 0)
 
-    def find_at(
-        self, ts: int, *, prefer_whole: bool = False, store_id: int | None = None
+    def select(
+        self,
+        ts: int | None = None,
+        *,
+        store_id: int | None = None,
+        tables: TableFilter | None = None,
     ) -> BackupSummary:
-        """Return the newest complete backup that ends at or before the TSO `ts`.
+        """Return the backup that `latest` means, or that `--at` does with the TSO `ts`.
 
-        `store_id` limits the choice to one store, and `prefer_whole` prefers backups that were
-        taken without key limits or `--filter`. Raise UsageError if there is no such backup.
+        All commands choose with this function. It prefers backups that have all keys, or at least
+        the `tables`. A finding does not make it choose older data. `store_id` limits the choice to
+        one store.
+
+        Raise UsageError if there is no such backup or the choice is ambiguous, and
+        DamagedBackupError if all backups have corrupt metadata.
         """
         complete = self._complete(store_id)
+        if ts is None:
+            return self._newest(complete, tables)
         not_after = [backup for backup in complete if (backup.facts.end_ts or 0) <= ts]
         if not not_after:
             ends = [backup.facts.end_ts or 0 for backup in complete]
@@ -231,12 +274,12 @@ class Chains:
                     else "no backup is complete"
                 )
             )
-        return self._newest(not_after, prefer_whole)
+        return self._newest(not_after, tables)
 
-    def newest(self, is_wanted: Callable[[BackupSummary], bool]) -> BackupSummary | None:
-        """Return the newest complete backup that `is_wanted` accepts, or None."""
+    def newest_first(self, is_wanted: Callable[[BackupSummary], bool]) -> list[BackupSummary]:
+        """Return the complete backups that `is_wanted` accepts, newest first."""
         wanted = [backup for backup in self._by_name.values() if backup.is_whole]
-        return max(filter(is_wanted, wanted), key=self._order, default=None)
+        return sorted(filter(is_wanted, wanted), key=self._order, reverse=True)
 
     def _order(self, backup: BackupSummary) -> tuple[object, ...]:
         facts = backup.facts
@@ -283,10 +326,10 @@ class Chains:
             )
         return found
 
-    def _newest(self, backups: list[BackupSummary], prefer_whole: bool) -> BackupSummary:
-        if prefer_whole:
-            backups = [each for each in backups if not each.facts.scope.has_own_limits] or backups
-        backups = without_br_subsets(backups)
+    def _newest(self, backups: list[BackupSummary], tables: TableFilter | None) -> BackupSummary:
+        backups = without_br_subsets([e for e in backups if has_tables(e, tables)] or backups)
+        replaced = replaced_clusters(backups)
+        backups = [each for each in backups if each.facts.cluster_id not in replaced]
         # A backup with missing data must not hide an older backup that has all of its data.
         backups = [each for each in backups if not each.facts.is_lacking] or backups
         stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
@@ -311,6 +354,8 @@ def check_has_snapshot(where: str, backup: BackupSummary) -> None:
     That is the case for a br log backup, which has only changes, and for a backup whose metadata
     cannot be decrypted.
     """
+    if backup.state is BackupState.UNREADABLE:
+        raise StorageError(backup.remark)
     if backup.state is BackupState.ENCRYPTED:
         raise UsageError(
             f"{where}: cannot read the backup metadata: backup {backup.name} is {backup.remark}"

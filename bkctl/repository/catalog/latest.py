@@ -3,10 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.table_scope import describe_tables
 from bkctl.repository.catalog.summary import BackupSummary
+
+if TYPE_CHECKING:
+    from bkctl.tidb.table_filter import TableFilter
+
+
+def series_key(backup: BackupSummary) -> tuple[object, ...]:
+    """Return what the backups of one scheduled job have in common: the data that they are of."""
+    facts, selected = backup.facts, None
+    if (tables := facts.br_tables) is not None and not tables.is_cluster:
+        selected = tables.database_keys, tables.tables[0].name if len(tables.tables) == 1 else ""
+    window = facts.window if facts.scope.has_key_limits else None
+    store_id = facts.store_id if tables is None else None
+    cf = (facts.cf or "default") if facts.mode == "raw" else ""
+    return facts.cluster_id, store_id, facts.mode, cf, window, facts.tables, selected
+
+
+def replaced_clusters(backups: Iterable[BackupSummary]) -> set[int]:
+    """Return the IDs of the clusters whose backups all precede those of another cluster."""
+    times: dict[int, list[int]] = {}
+    for backup in backups:
+        if backup.facts.cluster_id:
+            times.setdefault(backup.facts.cluster_id, []).append(backup.as_of)
+    last_start = max(map(min, times.values()), default=0)
+    return {cluster_id for cluster_id, own in times.items() if max(own) < last_start}
+
+
+def has_tables(backup: BackupSummary, wanted: TableFilter | None) -> bool:
+    """Return whether bkctl's key limits and filter left all `wanted` tables in a backup."""
+    scope = backup.facts.scope
+    if wanted is None or scope.has_key_limits or not scope.filters:
+        return not scope.has_own_limits
+    own = wanted.of_recorded(backup.facts.filter_rules)
+    return backup.facts.filter_rules == wanted.recorded or bool(own and own.includes(wanted))
 
 
 def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
@@ -58,6 +92,17 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
                 f"databases: {newest.name} has {tables.describe()}, and {other.name} has "
                 f"{theirs.describe()}. Specify the backup by name; bkctl list shows them"
             )
+
+
+def cluster_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
+    """Yield a warning if a backup of another cluster could have been chosen."""
+    cluster_id = chosen.facts.cluster_id
+    others = [each for each in oldest_first if each.facts.cluster_id not in (None, cluster_id)]
+    if cluster_id and others:
+        yield (
+            f"using backup {chosen.name} of cluster {cluster_id}. The repository also has backups "
+            f"of cluster {others[-1].facts.cluster_id}; specify {others[-1].name} to use the newest"
+        )
 
 
 def recovery_point_warnings(

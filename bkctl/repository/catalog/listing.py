@@ -8,7 +8,8 @@ URL/backupmeta ...          a single backup, as br writes it, named after its di
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from msgspec import Struct
@@ -18,6 +19,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import (
+    CHECKS_FOLDER,
     LATEST,
     LOCKS_FOLDER,
     META_NAME,
@@ -25,9 +27,19 @@ from bkctl.repository.backupmeta.names import (
     check_backup_name,
 )
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
-from bkctl.repository.catalog.latest import recovery_point_warnings, scope_warnings
+from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.latest import (
+    cluster_warnings,
+    has_tables,
+    recovery_point_warnings,
+    scope_warnings,
+    series_key,
+)
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, damaged, summarize
-from bkctl.storage.base import ObjectInfo, Storage, UnavailableError, read_many
+from bkctl.storage.base import DeniedError, ObjectInfo, Storage, UnavailableError, read_many
+
+if TYPE_CHECKING:
+    from bkctl.tidb.table_filter import TableFilter
 
 _UNNAMED = "backup"
 # These limits keep a catalog and its formatted output within 100 MiB of memory.
@@ -51,12 +63,14 @@ class RootBackupDir(BackupDir):
 class Catalog(Struct, frozen=True):
     """The list of a repository's backups, sorted by name, with the dependencies between them.
 
-    `url` is the repository URL, in a form that is safe to display.
+    `url` is the repository URL, in a form that is safe to display. `checks_error` says why the
+    recorded findings cannot be read, if so.
     """
 
     url: str
     backups: tuple[BackupSummary, ...]
     chains: Chains
+    checks_error: str = ""
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
@@ -68,6 +82,32 @@ class Catalog(Struct, frozen=True):
     def damaged(self) -> tuple[BackupSummary, ...]:
         """The backups whose metadata cannot be read."""
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
+
+    @property
+    def key_warnings(self) -> tuple[str, ...]:
+        """Warnings about br's backups whose metadata cannot be decrypted."""
+        return tuple(
+            f"backup {backup.name} was skipped and may be newer: it is {backup.remark}"
+            for backup in self.backups
+            if backup.state is BackupState.ENCRYPTED
+        )
+
+    @property
+    def access_warnings(self) -> tuple[str, ...]:
+        """Warnings about the parts of the repository that this user cannot read."""
+        found = [
+            f"backup {each.name} cannot be read and was skipped: {each.remark}"
+            for each in self.backups
+            if each.state is BackupState.UNREADABLE
+        ]
+        if self.checks_error:
+            found.append(f"the findings of earlier checks are unknown: {self.checks_error}")
+        return tuple(found)
+
+    def updated(self, backups: Iterable[BackupSummary]) -> Catalog:
+        """Return the catalog with `backups` in place of those of the same names."""
+        by_name = {each.name: each for each in (*self.backups, *backups)}
+        return replace(Catalog.of(self.url, by_name.values()), checks_error=self.checks_error)
 
     def of_store(self, store_id: int) -> Catalog:
         """Return a catalog of only the single-store backups of `store_id` and their bases."""
@@ -82,24 +122,20 @@ class Catalog(Struct, frozen=True):
         name: str | None = None,
         at: int | None = None,
         *,
-        prefer_whole: bool = False,
         store_id: int | None = None,
+        tables: TableFilter | None = None,
     ) -> list[BackupSummary]:
         """Choose the backup to restore, and return it together with the base backups that it needs.
 
-        The backup is chosen by `name`, or as the newest complete one that ends at or before the TSO
-        `at`. By default, it is the newest complete backup. Unless a name is specified,
-        `prefer_whole` prefers backups that were taken without key limits or `--filter`, and
-        `store_id` limits the choice to one store.
+        The backup is chosen by `name`, or else by `Chains.select`.
 
         The result is in restore order, and may include corrupt backups. Raise UsageError if a
         needed backup is missing.
         """
-        chains = self.chains
-        if at is not None:
-            backup = chains.find_at(at, prefer_whole=prefer_whole, store_id=store_id)
+        if at is None and name and name != LATEST:
+            backup = self.chains.find(name)
         else:
-            backup = chains.find(name or "latest", prefer_whole=prefer_whole, store_id=store_id)
+            backup = self.chains.select(at, store_id=store_id, tables=tables)
         check_has_snapshot(self.url, backup)
         return self.chains.chain_of(backup)
 
@@ -110,11 +146,12 @@ class Catalog(Struct, frozen=True):
         at: int | None = None,
         *,
         store_id: int | None = None,
+        tables: TableFilter | None = None,
     ) -> tuple[str, ...]:
-        """Return warnings about backups that were skipped when `chosen` was selected automatically.
+        """Return warnings about `chosen`, if it was selected automatically.
 
-        The warnings name encrypted backups, backups of other keys or tables, and later backups with
-        an earlier recovery point. There are none if the user specified the backup by name.
+        The warnings name its known corruption, backups that cannot be read, backups of other data,
+        and later backups with an earlier recovery point.
         """
         if name not in (None, LATEST):
             return ()
@@ -126,16 +163,26 @@ class Catalog(Struct, frozen=True):
             and (store_id is None or backup.is_of(store_id))
             and (backup.facts.end_ts or 0) <= (at or MAX_TS)
         ]
-        encrypted = (
-            f"backup {backup.name} was skipped and may be newer: it is {backup.remark}"
-            for backup in self.backups
-            if backup.state is BackupState.ENCRYPTED
-        )
+        is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
         return (
-            *scope_warnings(chosen, candidates),
+            *self._damage_warnings(chosen, candidates),
+            *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),
-            *encrypted,
+            *cluster_warnings(chosen, candidates),
+            *self.key_warnings,
+            *self.access_warnings,
         )
+
+    def _damage_warnings(
+        self, chosen: BackupSummary, candidates: Sequence[BackupSummary]
+    ) -> Iterator[str]:
+        chains, key = self.chains, series_key(chosen)
+        if any(each.is_complete and each.damage for each in chains.ancestry(chosen)):
+            intact = chains.latest_of(
+                each for each in candidates if series_key(each) == key and not chains.problem(each)
+            )
+            advice = f". The newest backup without known damage is {intact.name}" if intact else ""
+            yield f"an earlier check found that backup {chains.problem(chosen)}{advice}"
 
     def passed_over(
         self,
@@ -175,10 +222,11 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
     repository has more than `MAX_FOLDERS` directories.
 
-    With `to_show`, a directory that cannot be read is listed with the reason instead of causing an
-    error, unless none can be read. Such a catalog is only suitable for display.
+    A directory that this user may not read is listed with the reason. With `to_show`, so is one
+    that fails otherwise, unless none can be read. Such a catalog is only suitable for display.
     """
-    folders = [BackupDir(storage, name) for name in backup_folders(storage)]
+    names = storage.list_folders()
+    folders = [BackupDir(storage, name) for name in names if _is_usable(name)]
     is_single = storage.stat(META_NAME) is not None
     if is_single:
         # Next to a backupmeta, directories usually hold that backup's files, one directory per
@@ -194,9 +242,15 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     backups = read_many(
         summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
     )
-    if backups and all(summaries.failures.get(backup.name) for backup in backups):
+    if to_show and backups and all(summaries.failures.get(backup.name) for backup in backups):
         raise summaries.failures[backups[0].name]
-    return Catalog.of(storage.url, backups)
+    try:
+        findings = CheckRecords(storage).all_findings() if CHECKS_FOLDER in names else {}
+    except UnavailableError as e:
+        return replace(Catalog.of(storage.url, backups), checks_error=str(e))
+    return Catalog.of(
+        storage.url, (replace(each, findings=findings.get(each.subject, ())) for each in backups)
+    )
 
 
 def backup_folders(storage: Storage) -> list[str]:
@@ -214,8 +268,13 @@ class _Summaries:
         self.failures: dict[str, StorageError] = {}
 
     def summarize_or_raise(self, folder: BackupDir) -> BackupSummary:
-        """Summarize a backup directory. Raise StorageError if it cannot be read."""
-        summary = summarize(self._storage, folder)
+        """Summarize a backup directory. Raise StorageError if the storage fails."""
+        try:
+            summary = summarize(self._storage, folder)
+        except DeniedError as e:
+            self.failures[folder.name] = e
+            denied = damaged(folder.name, str(e))
+            return replace(denied, state=BackupState.UNREADABLE, created=e.modified)
         with self._lock:
             self._bytes_left -= summary.weight
             fits = self._bytes_left >= 0

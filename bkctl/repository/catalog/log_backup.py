@@ -14,7 +14,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.codec.proto.log_backup_pb2 import Migration
-from bkctl.codec.tso import format_ts
+from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -29,6 +29,8 @@ BASE = f"{MIGRATIONS_FOLDER}/BASE"
 
 _CHECKPOINT_SIZE = 8
 _MAX_TEXT = 4096
+# TiKV flushes a log backup every three minutes by default, even without writes.
+_STALLED_SECONDS = 3600
 
 
 class LogRange(Struct, frozen=True):
@@ -37,6 +39,15 @@ class LogRange(Struct, frozen=True):
     start_ts: int
     end_ts: int
     is_truncated: bool = False
+
+    def stall_warning(self, now: float) -> str:
+        """Return a warning if the checkpoint is too old for a running task, or else ""."""
+        if now - physical_ms(self.end_ts) / 1000 <= _STALLED_SECONDS:
+            return ""
+        return (
+            f"the log backup has not advanced since {format_ts(self.end_ts)}, so it restores no "
+            "later time; check the task with br log status"
+        )
 
     def describe(self) -> str:
         """Return the range for a message."""

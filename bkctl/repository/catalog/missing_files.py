@@ -12,11 +12,19 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.listing import Catalog, open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
 
 _SUFFIX = ".sst"
+
+
+def with_file_check(
+    storage: Storage, catalog: Catalog, backups: Iterable[BackupSummary]
+) -> Catalog:
+    """Return the catalog in which those of `backups` that have lost files are marked as corrupt."""
+    found = find_backups_with_missing_files(storage, (e for e in backups if e.is_complete))
+    return catalog.updated(found.values()) if found else catalog
 
 
 def find_backups_with_missing_files(

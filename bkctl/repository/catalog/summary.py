@@ -19,6 +19,7 @@ import re
 import threading
 from collections.abc import Sequence
 from enum import Enum
+from functools import lru_cache
 from typing import Any
 
 from msgspec import Struct
@@ -43,6 +44,7 @@ from bkctl.repository.backupmeta.names import (
     PARTS_FOLDER,
     REPORT_NAME,
 )
+from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals, read_meta_totals
 from bkctl.repository.catalog.scope import BackupScope
@@ -68,7 +70,7 @@ class BackupState(str, Enum):
     ENCRYPTED = "encrypted"
     """br encrypted its metadata, and the key is missing or wrong."""
     UNREADABLE = "unreadable"
-    """The storage denies reading it, or cannot be reached. Only a listing for display has this."""
+    """The storage denies reading it, or cannot be reached."""
     LOG = "log"
     """br's log backup, which belongs to no chain."""
 
@@ -213,6 +215,7 @@ class BackupSummary(Struct, frozen=True):
     - `created`: the creation time in Unix seconds, or 0 if unknown.
     - `marks`: the backup's pin and tags.
     - `is_running`: whether an unfinished backup is still being written; None if unknown.
+    - `findings`: what checks have found in the backup, and no later check has cleared.
     """
 
     name: str
@@ -223,6 +226,19 @@ class BackupSummary(Struct, frozen=True):
     created: float
     marks: Marks = NO_MARKS
     is_running: bool | None = None
+    findings: tuple[OpenFinding, ...] = ()
+
+    @property
+    def subject(self) -> str:
+        """The name under which checks of this backup are recorded."""
+        return backup_subject(self.name, self.facts.sha256)
+
+    @property
+    def damage(self) -> str:
+        """The known corruption of this backup's own files, or ""."""
+        if self.state is BackupState.DAMAGED:
+            return self.remark or "it cannot be read"
+        return next((e.message for e in self.findings if e.kind is FindingKind.FILES), "")
 
     @property
     def is_complete(self) -> bool:
@@ -479,7 +495,7 @@ def parse_claim(data: bytes | None) -> Claim | None:
         is_parted=settings.get(PART_SETTING) is True,
         base=_text(settings, "base"),
         merged=_text(settings, "merged_from"),
-        filter_rules=_rules(settings.get("filter")),
+        filter_rules=_normalized(_rules(settings.get("filter"))),
         key_check=_text(settings, KEY_CHECK_SETTING),
     )
 
@@ -504,6 +520,17 @@ def _with_requested_range(settings: dict[str, object], version: str) -> dict[str
 
 def _rules(texts: object) -> tuple[str, ...]:
     return tuple(map(str, texts)) if isinstance(texts, list) else ()
+
+
+@lru_cache(maxsize=16)
+def _normalized(rules: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a filter's rules as they are recorded now; earlier releases recorded them as typed."""
+    if not rules or sum(map(len, rules)) > _MAX_TEXT:
+        return rules
+    from bkctl.tidb.table_filter import TableFilter
+
+    parsed = TableFilter.of_recorded(rules)
+    return rules if parsed is None else parsed.recorded
 
 
 def join_rules(rules: Sequence[str]) -> str:
@@ -561,7 +588,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
         merged_sha256=report.merged_sha256 if report else b"",
         same_as=_other_names(report, claim),
         through=_recovery_point(report, meta),
-        filter_rules=claim.filter_rules or (report.filter if report else ()),
+        filter_rules=claim.filter_rules or _normalized(report.filter if report else ()),
         key_check=claim.key_check,
         api_version=meta.api_version,
         br_tables=meta.tables,
@@ -600,6 +627,7 @@ def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
             base=claim.base,
             same_as=_other_names(report, claim),
             filter_rules=claim.filter_rules,
+            key_check=claim.key_check,
         )
     return BackupFacts(
         mode=report.mode,
@@ -617,6 +645,7 @@ def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
         base_end_ts=report.base_end_ts,
         same_as=_other_names(report, claim),
         filter_rules=claim.filter_rules,
+        key_check=claim.key_check,
     )
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.log.backup import LogBackup
@@ -42,8 +43,14 @@ def open_base(
                 f"{newest.name} ends at {format_ts(newest.facts.end_ts or 0)}; specify a "
                 "repository with such a backup, or a later time"
             )
+        # The log makes up for an older base, so one with known damage is the last resort.
+        intact = [e for e in usable if not catalog.chains.problem(e)]
         chains = Catalog.of(catalog.url, usable).chains
-        chain = catalog.chains.chain_of(chains.find_at(ts, prefer_whole=True, store_id=store_id))
+        chosen = chains.select(ts, store_id=store_id)
+        if catalog.chains.problem(chosen):
+            key = series_key(chosen)
+            chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
+        chain = catalog.chains.chain_of(chosen)
         passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
         return ChainReader(load_chain(storage, chain), cipher, passed_over)
     except CorruptionError as e:

@@ -59,6 +59,7 @@ from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
@@ -355,13 +356,15 @@ def open_chain(
     *,
     store_id: int | None = None,
     cipher: Cipher | None = None,
+    tables: TableFilter | None = None,
 ) -> ChainReader:
     """Open a backup chain for reading keys.
 
     The chain ends with the newest backup at or before the TSO `at`, if that is passed. Otherwise it
     ends with the backup `name`, or by default with the newest backup. `store_id` limits the choice
-    of the newest backup to one store. Raise UsageError if the backup or its base is missing,
-    DamagedBackupError if it is corrupt, or StorageError.
+    of the newest backup to one store, and `tables` admits the filtered backups that have them.
+    Raise UsageError if the backup or its base is missing, DamagedBackupError if it is corrupt, or
+    StorageError.
     """
     try:
         is_clear = at is None and store_id is None
@@ -369,9 +372,9 @@ def open_chain(
         if lone is not None:
             return ChainReader(LoadedChain(storage, [lone]), cipher)
         catalog = read_catalog(storage)
-        chain = catalog.resolve(name, at, prefer_whole=True, store_id=store_id)
+        chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
-        warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id)
+        warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)
         return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e

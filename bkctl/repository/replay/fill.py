@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import heapq
 import posixpath
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import groupby
@@ -22,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.mvcc.format.write import PUT
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
@@ -110,28 +111,45 @@ def filling(request: FillRequest) -> Iterator[Filled]:
             salvage = None
             if request.skip_damaged:
                 salvage = stack.enter_context(salvaging(base, request.work_dir))
-            older = _open_older(request, base, stack)
+            older_storage, names = _find_older(request, base, stack)
             folder = temporary / f"{NAME_PREFIX}{base.end_ts}"
             if folder.name in storage.list_folders():
                 raise UsageError(
                     f"{storage.url}: cannot fill the backup, because the repository has a "
                     f"directory {folder.name}, and that name is needed; rename it"
                 )
-            filled = _Filler(request, base, salvage, older).write(folder)
+            for name in names:
+                try:
+                    older = _open_older(request, base, older_storage, name)
+                    filled = _Filler(request, base, salvage, older).write(folder)
+                    break
+                except DamagedBackupError:  # A backup of the same chain can share the damage.
+                    if name == names[-1]:
+                        raise
+                    if folder.exists():
+                        shutil.rmtree(folder)
         yield filled
 
 
-def _open_older(request: FillRequest, base: ChainReader, stack: ExitStack) -> ChainReader:
+def _find_older(
+    request: FillRequest, base: ChainReader, stack: ExitStack
+) -> tuple[Storage, list[str]]:
+    """Return the repository to fill from, and the names of the backups to try in turn."""
+    storage = stack.enter_context(open_storage(request.older))
+    if request.older_name is not None:
+        return storage, [request.older_name]
+    known = read_catalog(storage).chains.oldest_first
+    if len(known) == 1 and known[0].facts.start_ts:
+        # The URL is that of an incremental backup, whose base backups are next to it.
+        spec, name = _split_url(request.older)
+        return stack.enter_context(open_storage(spec)), [name]
+    return storage, _choose_older(storage, base, is_same=request.older == request.storage)
+
+
+def _open_older(
+    request: FillRequest, base: ChainReader, storage: Storage, name: str
+) -> ChainReader:
     """Open the backup chain to fill from, and check that it is older and of the same cluster."""
-    storage, name = stack.enter_context(open_storage(request.older)), request.older_name
-    if name is None:
-        known = read_catalog(storage).chains.oldest_first
-        if len(known) == 1 and known[0].facts.start_ts:
-            # The URL is that of an incremental backup, whose base backups are next to it.
-            spec, name = _split_url(request.older)
-            storage = stack.enter_context(open_storage(spec))
-        else:
-            name = _choose_older(storage, base, is_same=request.older == request.storage)
     older = open_chain(storage, name, cipher=request.cipher)
     own, (backup_dir, meta) = base.newest[1], older.newest
     problem = ""
@@ -155,10 +173,10 @@ def _split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
     return replace(spec, path=parent) if spec.path else replace(spec, prefix=parent), name
 
 
-def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> str:
-    """Return the name of the newest backup to fill from, preferably one that lacks no keys.
+def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list[str]:
+    """Return the names of the backups to fill from, newest first; if possible, those with all keys.
 
-    In the backup's own repository (`is_same`), those that share files with it come last.
+    `is_same` means that `storage` is the repository of the backup to fill.
     """
     chains, cluster_id = read_catalog(storage).chains, base.newest[1].cluster_id
     own = base.backups if is_same else ()
@@ -173,15 +191,15 @@ def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> str:
             and not chains.is_orphan(backup)
         )
 
+    scope = base.chain.summary(base.chain.backups[-1]).facts.scope
+
     def is_entire(backup: BackupSummary) -> bool:
-        return fits(backup) and not (backup.facts.scope.has_own_limits or backup.facts.is_lacking)
+        facts = backup.facts
+        has_keys = facts.scope.is_unlimited or facts.scope == scope
+        return fits(backup) and has_keys and not facts.is_lacking
 
-    def is_apart(backup: BackupSummary) -> bool:
-        return is_entire(backup) and all(each.name not in own for each in chains.ancestry(backup))
-
-    for is_wanted in (is_apart, is_entire, fits):
-        if (found := chains.newest(is_wanted)) is not None:
-            return found.name
+    if found := chains.newest_first(is_entire) or chains.newest_first(fits):
+        return [each.name for each in found]
     raise UsageError(
         f"--fill-from {storage.url}: it has no other complete backup of cluster {cluster_id} that "
         f"ends at or before {format_ts(base.end_ts)}; specify another repository"

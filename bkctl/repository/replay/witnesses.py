@@ -81,6 +81,8 @@ def later_backup(
     )
     if not later:
         return None
+    later = [each for each in later if each[2].facts.scope.is_unlimited] or later
+    later = [each for each in later if not catalog.chains.problem(each[2])] or later
     _, name, backup = next((each for each in later if each[0] >= log.end_ts), later[-1])
     readers: list[ChainReader] = []
     failures: list[Exception] = []

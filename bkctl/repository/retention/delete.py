@@ -16,7 +16,7 @@ from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.object_lock import deletion_blocker
-from bkctl.repository.retention.policy import why_not_restorable
+from bkctl.repository.retention.policy import possible_bases, why_not_restorable
 from bkctl.repository.retention.prune import (
     Decision,
     DirectoryKind,
@@ -49,6 +49,12 @@ def plan_deletion(
     chosen = dict.fromkeys(names, "named")
     for name in chosen:
         _check_name(catalog, name)
+    for name, why in possible_bases(catalog.chains).items():
+        if name in chosen:
+            raise UsageError(
+                f"{catalog.url}: cannot delete backup {name}: {why}. Run the command as the owner "
+                "of that backup"
+            )
     dependents = _dependents(catalog, chosen.keys())
     if dependents and not with_dependents:
         dependents_message = _refusal(catalog.chains, dependents, chosen.keys())
@@ -113,7 +119,7 @@ def _chain_health(chains: Chains, backup: BackupSummary) -> int:
         return 0 if base is None else _chain_health(chains, base)
     if chains.is_orphan(backup):
         return 0
-    return 1 if why_not_restorable(chains, backup) else 2
+    return 1 if why_not_restorable(chains, backup) or chains.problem(backup) else 2
 
 
 def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:

@@ -19,6 +19,9 @@ A backup is kept, with its entire chain, if any rule selects it, if it is pinned
 still protects it from deletion. The newest backup of a group is always kept. These backups are kept
 without counting towards any rule: those that cannot be restored, partial backups of corrupt stores,
 and those that end in the future (a clock was wrong, and all later backups would appear older).
+
+The rules are applied once more among the backups without a finding, so that a corrupt chain takes
+no place from an intact one. A finding never makes a backup expire earlier.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -36,6 +40,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope, des
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 
+_DAY = 86400
 _MAX_SECONDS = 1 << 36  # fits a TSO
 _MAX_CLOCK_SKEW = 3600  # tolerated clock skew, in seconds
 
@@ -47,6 +52,7 @@ class RetentionPolicy(Struct, frozen=True):
     - `daily`, `weekly`, `monthly`: keep the newest backup of this many days, weeks or months.
     - `within`: keep the backups that ended at most this many seconds before the newest one.
     - `tags`: keep the backups that have one of these tags.
+    - `within_months`: the seconds of `within` if its minutes were meant as months, as in restic.
     """
 
     last: int = 0
@@ -55,6 +61,7 @@ class RetentionPolicy(Struct, frozen=True):
     monthly: int = 0
     within: int | None = None
     tags: tuple[str, ...] = ()
+    within_months: int | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -70,8 +77,7 @@ class Verdict(Struct, frozen=True):
     """The decision whether the retention policy keeps one backup.
 
     `reasons` lists why the backup is kept. If it is empty, the backup is deleted. `warning` is set
-    if the backup is kept only because newer backups of the same databases are missing some of its
-    tables.
+    if the backup is kept for a reason that needs a person.
     """
 
     backup: BackupSummary
@@ -179,16 +185,24 @@ def judge(
         backups.sort(key=partial(_newness, chains), reverse=True)
         for backup, why in _kept_by_rules(backups, policy):
             reasons.setdefault(backup.name, []).append(why)
-        for backup, why, warning in _kept_for_tables(backups, policy, was_dropped):
+        for backup, why, warning in (
+            *_kept_for_tables(backups, policy, was_dropped),
+            *_kept_as_intact(chains, backups, policy, was_dropped),
+            *_kept_for_months(backups, policy, now),
+        ):
             if backup.name not in reasons:
                 reasons[backup.name], warnings[backup.name] = [why], warning
+        if problem := chains.problem(backups[0]):
+            warnings[backups[0].name] = (
+                f"the newest backup cannot be restored, because {problem}. Take a new backup"
+            )
     for backup in unfinished:
         base = chains.find_base(backup)
         if base is not None:
             reasons.setdefault(base.name, []).append(
                 f"unfinished backup {backup.name} depends on it"
             )
-    for name, why in (held or {}).items():
+    for name, why in (*possible_bases(chains).items(), *(held or {}).items()):
         reasons.setdefault(name, []).append(why)
     # Go newest first, so that keeping a backup propagates to all of its base backups.
     for backup in reversed(finished):
@@ -200,6 +214,40 @@ def judge(
         Verdict(backup, tuple(reasons.get(backup.name, ())), warnings.get(backup.name, ""))
         for backup in finished
     ]
+
+
+def _kept_as_intact(
+    chains: Chains,
+    newest_first: list[BackupSummary],
+    policy: RetentionPolicy,
+    was_dropped: WasDropped,
+) -> Iterator[tuple[BackupSummary, str, str]]:
+    """Yield what the rules would keep if the chains with corrupt files did not exist."""
+    intact = [each for each in newest_first if not chains.problem(each)]
+    if 0 < len(intact) < len(newest_first):
+        for backup, why in _kept_by_rules(intact, policy):
+            yield backup, f"{why}, of the intact backups", ""
+        yield from _kept_for_tables(intact, policy, was_dropped)
+
+
+def _kept_for_months(
+    newest_first: list[BackupSummary], policy: RetentionPolicy, now: float
+) -> Iterator[tuple[BackupSummary, str, str]]:
+    """Yield what `--keep-within 6m` keeps in restic, if minutes make no sense for these backups."""
+    if policy.within is None or policy.within_months is None:
+        return
+    times = sorted({time_of(each).timestamp() for each in newest_first})
+    if any(later - earlier <= policy.within for earlier, later in pairwise(times)):
+        return
+    months = RetentionPolicy(within=policy.within_months)
+    kept = [backup for backup, _ in _kept_by_rules(newest_first, months)]
+    if any(now - time_of(each).timestamp() > _DAY for each in kept):
+        count = policy.within // 60
+        warning = (
+            f"--keep-within {count}m means minutes, but no two backups are that close, so the "
+            f"backups of as many months are kept; write {count}mo for months, or {count}min"
+        )
+        yield from ((each, f"within {count}mo of the newest backup", warning) for each in kept)
 
 
 def _kept_for_tables(
@@ -231,7 +279,11 @@ def _kept_for_tables(
             elif is_newer and not warning and theirs.database_keys == scope.database_keys:
                 warning = f"the newer backup {backup.name} does not have {describe_tables(missing)}"
         for backup, why in _kept_by_rules(covering, policy, keeps_oldest=False):
-            yield backup, f"{why} for {scope.describe()}", warning
+            advice = warning and (
+                f"backup {backup.name} is kept because {warning}. If that is due to DROP TABLE and "
+                "not to br's filter, add --assume-dropped"
+            )
+            yield backup, f"{why} for {scope.describe()}", advice
 
 
 def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None, now: float) -> str:
@@ -250,11 +302,22 @@ def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None,
     return ""
 
 
+def possible_bases(chains: Chains) -> dict[str, str]:
+    """Return the backups that an unreadable backup may depend on, each with that as the reason."""
+    return {
+        backup.name: f"{other.name} cannot be read, and may depend on it"
+        for other in chains.oldest_first
+        if other.state is BackupState.UNREADABLE and not other.name.endswith("Z-full")
+        for backup in chains.oldest_first
+        if backup.is_complete and backup.created <= (other.created or math.inf)
+    }
+
+
 def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
     """Return why a finished backup cannot be restored, or "" if it can."""
     if backup.state is BackupState.LOG:
         return "a br log backup, never pruned; br log truncate shortens it"
-    if backup.state is BackupState.ENCRYPTED:
+    if backup.state in (BackupState.ENCRYPTED, BackupState.UNREADABLE):
         return backup.remark
     if not backup.is_complete:
         return f"corrupt, never pruned: {backup.remark or 'it cannot be read'}"

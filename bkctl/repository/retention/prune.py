@@ -17,23 +17,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from bkctl.errors import UsageError
+from bkctl.errors import StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
+from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
+from bkctl.repository.catalog.missing_files import with_file_check
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionPolicy, Verdict, judge
-from bkctl.storage.base import ObjectInfo, Storage
+from bkctl.storage.base import DeniedError, ObjectInfo, Storage
 
 _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
 _ACTIVE_PART_SECONDS = 600
@@ -116,6 +119,8 @@ def plan_prune(
         )
     check_is_repository(storage)
     catalog = read_catalog(storage)
+    if catalog.checks_error:
+        raise StorageError(f"cannot prune without the findings of checks: {catalog.checks_error}")
     others = [
         _judge_unfinished(storage, backup, leftovers_after, now, store_id)
         for backup in catalog.backups
@@ -135,6 +140,11 @@ def plan_prune(
         return history.was_dropped(table, backup)
 
     def judged(chains: Chains, held: Mapping[str, str] | None = None) -> list[Verdict]:
+        if any(each.findings for each in chains.oldest_first):
+            # A finding can move a chain to another base, such as the original of a merged backup.
+            unchecked = (replace(each, findings=()) for each in chains.oldest_first)
+            kept = (each.backup for each in judged(Chains(storage.url, unchecked)) if each.is_kept)
+            held = {e.name: why for e in kept if (why := chains.problem(e))} | dict(held or {})
         return judge(chains, policy, staying, store_id, held, now=now, was_dropped=was_dropped)
 
     catalog, verdicts = _judge_with_file_check(storage, catalog, judged)
@@ -154,7 +164,7 @@ def plan_prune(
     unreadable = (
         f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
     )
-    return PrunePlan(catalog.url, (*backups, *others), tuple(unreadable))
+    return PrunePlan(catalog.url, (*backups, *others), (*unreadable, *catalog.access_warnings))
 
 
 class Removal(Struct, frozen=True):
@@ -194,7 +204,6 @@ def _judge_with_file_check(
     intact backup from being deleted in its place. The files are not checked if no backup would be
     deleted. Return the updated catalog and the verdicts.
     """
-    backups = {backup.name: backup for backup in catalog.backups}
     counted: set[str] = set()
     while True:
         verdicts = judged(catalog.chains)
@@ -203,9 +212,7 @@ def _judge_with_file_check(
         if not new or all(each.is_kept for each in verdicts):
             return catalog, verdicts
         counted |= {backup.name for backup in new}
-        if incomplete := find_backups_with_missing_files(storage, new):
-            backups |= incomplete
-            catalog = Catalog.of(catalog.url, backups.values())
+        catalog = with_file_check(storage, catalog, new)
 
 
 def check_is_repository(storage: Storage) -> None:
@@ -221,10 +228,7 @@ def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
     backup, facts = verdict.backup, verdict.backup.facts
     if removal is not None and not verdict.is_kept:
         return removal.decide(backup, classify_finished(backup), "no rule keeps it")
-    warning = verdict.warning and (
-        f"backup {backup.name} is kept because {verdict.warning}. If that is due to DROP TABLE and "
-        "not to br's filter, add --assume-dropped"
-    )
+    warning = verdict.warning
     if backup.state is BackupState.ENCRYPTED:
         warning = f"backup {backup.name} cannot be pruned: it is {backup.remark}"
     return Decision(
@@ -308,8 +312,11 @@ def execute_plan(
     interrupts.settle()
     check()
     storage.discard_staging("")
+    with suppress(DeniedError):
+        CheckRecords(storage).remove_obsolete(set(storage.list_folders()))
     for decision in plan.decisions:
         if decision.backup.state is BackupState.LOG:
             continue  # TiKV is writing there.
         if decision.is_kept and (decision.kind is not DirectoryKind.OTHER or not decision.objects):
-            storage.discard_staging(decision.name)
+            with suppress(DeniedError):  # The backup belongs to another user.
+                storage.discard_staging(decision.name)

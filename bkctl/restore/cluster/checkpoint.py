@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import os
 import re
 import threading
 import time
@@ -29,6 +28,7 @@ from msgspec import Struct, field
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
+from bkctl.process.folders import state_directory
 from bkctl.repository.locking.lock import LockLostError, RepositoryLock, repository_lock
 from bkctl.restore.cluster.advice import selection_of
 from bkctl.restore.cluster.checkpoint_lock import checkpoint_lock
@@ -303,8 +303,7 @@ def open_checkpoint(
 
 
 def _default_place() -> StorageSpec:
-    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return StorageSpec("local", path=os.path.abspath(os.path.join(home, "bkctl")))
+    return StorageSpec("local", path=str(state_directory()))
 
 
 class RestoreCheckpoint:

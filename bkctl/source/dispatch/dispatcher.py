@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, LowSpaceError, NoBaseError, ShortageError, WorkerDiedError
+from bkctl.errors import (
+    BkctlError,
+    CorruptBaseError,
+    LowSpaceError,
+    NoBaseError,
+    ShortageError,
+    WorkerDiedError,
+)
 from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
@@ -118,6 +125,7 @@ class RunResult(Struct):
 
     - `unchanged`: ranges of user keys that needed no file, because they match the base backup.
     - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
+    - `base_damage`: the message about a corrupt file that was met in the base backups, or "".
     - `contents`: digests of the ranges' data, with which the next backup detects changes.
     - `lost`: the keys that were omitted because of corruption.
     - `uncertain`: ranges in which more keys were omitted than `lost` can list.
@@ -136,6 +144,7 @@ class RunResult(Struct):
     has_losses: bool = False
     unchanged: list[KeyRange] = field(default_factory=list)
     in_full: list[KeyRange] = field(default_factory=list)
+    base_damage: str = ""
     lost: list[UncoveredKeys] = field(default_factory=list)
     contents: list[Content] = field(default_factory=list)
     newest_ts: int = 0
@@ -330,6 +339,8 @@ class BackupRun:
         host_error: type[BkctlError] | None = None,
     ) -> None:
         members = members_of(self._open.pop(number).backup_range)
+        if kind == CorruptBaseError.kind:
+            self._result.base_damage, kind = message, NoBaseError.kind
         if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
             self._submit_new([replace(members[0], takes_all=True, is_compared=False)])
             return

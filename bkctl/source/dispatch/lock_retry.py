@@ -107,6 +107,7 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         before.has_losses or after.has_losses,
         before.unchanged + after.unchanged,
         before.in_full + after.in_full,
+        before.base_damage or after.base_damage,
         before.lost + after.lost,
         before.contents + after.contents,
         max(before.newest_ts, after.newest_ts),

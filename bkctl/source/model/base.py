@@ -26,6 +26,7 @@ class Base(Struct, frozen=True):
     - `contents`: the corresponding digests for RawKV data without timestamps.
     - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
     - `sha256`: the hash of the base's backupmeta.
+    - `warnings`: the problems of the repository that the choice has found.
     """
 
     start_ts: int
@@ -41,6 +42,7 @@ class Base(Struct, frozen=True):
     contents: tuple[Content, ...] = ()
     reached: int = 0
     sha256: bytes = b""
+    warnings: tuple[str, ...] = ()
 
     @property
     def mark(self) -> tuple[int, StoreMark] | None:

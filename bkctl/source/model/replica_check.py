@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
 
 
 class StoredVersion(Struct, frozen=True):
@@ -74,6 +76,7 @@ class ReplicaCheck(Struct, frozen=True):
     - `single`: the number of Regions with only one.
     - `not_compared`: the keys that a store has a replica of, but that could not be compared.
     - `dropped`: the number of ranges that differ only in the keys of dropped tables and indexes.
+    - `of_all_voters`: the keys for which the replicas of all voters took part.
     """
 
     regions: int = 0
@@ -81,6 +84,31 @@ class ReplicaCheck(Struct, frozen=True):
     differences: tuple[Difference, ...] = ()
     not_compared: tuple[UncoveredKeys, ...] = ()
     dropped: int = 0
+    of_all_voters: KeySet = NO_KEYS
+
+    def record(self, records: CheckRecords, cluster_id: int, *, hides_keys: bool) -> None:
+        """Record the outvoted replicas, and clear earlier findings where all replicas now agree.
+
+        With `hides_keys`, as for encrypted backups, a finding applies to all keys and names none.
+        """
+        subject, now = replicas_subject(cluster_id), time.time()
+        found = [
+            OpenFinding(
+                FindingKind.REPLICAS,
+                str(each),
+                now,
+                keys=KeyRange(b"", b"") if hides_keys else each.keys,
+                stores=each.differing,
+            )
+            for each in self.differences
+            if each.majority and not each.error
+        ]
+        undecided = (each for each in self.differences if each.error or not each.majority)
+        decided = self.of_all_voters - KeySet.of(e.keys for e in undecided)
+        decided -= KeySet.of(each.keys for each in self.not_compared)
+        records.update(
+            subject, found, [e for e in records.findings(subject) if decided.has(e.keys)]
+        )
 
     @property
     def differing_keys(self) -> KeySet:

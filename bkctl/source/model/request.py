@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from bkctl.cluster.regions import RecordSource
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE
@@ -47,6 +48,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     - `uncertain`: keys whose rows may be missing or outdated, whatever the state of the stores.
     - `repairs`: check all files first, and read damaged keys from other replicas.
     - `compares_replicas`: compare the replicas first, and follow the majority where they differ.
+    - `outvoted`: the findings of earlier comparisons, whose keys are compared in any case.
     - `replicas`: the result of that comparison, once it is known.
     - `ends_now`: the end timestamp is merely this machine's time, and may be moved to a later one.
 
@@ -82,6 +84,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     uncertain: tuple[UncoveredKeys, ...] = ()
     repairs: bool = False
     compares_replicas: bool = False
+    outvoted: tuple[OpenFinding, ...] = ()
     replicas: ReplicaCheck | None = None
     ends_now: bool = False
     gc_safe_point: int | None = None

@@ -83,6 +83,9 @@ class _Rounds:
         self._request = replace(request, source=first, others=tuple(others))
         self._context = context
         self._unscreened, self._suspect = request.scope.asked, NO_KEYS
+        if request.outvoted and not request.compares_replicas:
+            self._unscreened &= KeySet.of(each.keys for each in request.outvoted)
+        self._of_all_voters = NO_KEYS
         self._attempts = 0
         self._regions: dict[int, bool] = {}
         self._differences: list[Difference] = []
@@ -103,6 +106,7 @@ class _Rounds:
             tuple(sorted(self._differences, key=lambda each: each.keys.start_key)),
             tuple(sorted(self._not_compared, key=lambda each: each.keys.start_key)),
             self._dropped,
+            self._of_all_voters,
         )
 
     def take(self) -> None:
@@ -139,6 +143,7 @@ class _Rounds:
     def _screen(self, comparison: SnapshotComparison, sets: list[ReplicaSet]) -> None:
         screened: list[KeyRange] = []
         suspect = [each.keys for each in sets if each.absent]
+        self._of_all_voters |= KeySet.of(each.keys for each in sets if each.has_all_voters)
         for each in sets:
             region_id = each.brange.region.id
             self._regions[region_id] = self._regions.get(region_id, False) or len(each.views) > 1
@@ -180,9 +185,18 @@ class _Rounds:
         finally:
             self._suspect -= KeySet.of(done)
 
+    def _with_earlier_vote(self, found: Difference) -> Difference:
+        """Decide a tie between two replicas, if one of them was outvoted in these keys before."""
+        earlier = (e for e in self._request.outvoted if KeySet((e.keys,)).has(found.keys))
+        losers = {store_id for each in earlier for store_id in each.stores} & {*found.differing}
+        if found.is_decided or len(found.differing) != 2 or len(losers) != 1:
+            return found
+        winners = tuple({*found.differing} - losers)
+        return replace(found, differing=tuple(losers), majority=winners, fullest=0)
+
     def _record(self, verdict: Verdict, behind: list[int]) -> None:
         region_id = verdict.replicas.brange.region.id
-        self._differences += verdict.differences
+        self._differences += map(self._with_earlier_vote, verdict.differences)
         self._dropped += verdict.has_dropped
         if behind:
             why = (

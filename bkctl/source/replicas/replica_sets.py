@@ -44,6 +44,12 @@ class ReplicaSet(Struct, frozen=True):
         return tuple(sorted((*self.level, *self.others)))
 
     @property
+    def has_all_voters(self) -> bool:
+        """Whether there are as many replicas as the Region has voters with data."""
+        peers = self.brange.region.peers
+        return len(self.views) >= sum(e.role != "Learner" and not e.is_witness for e in peers)
+
+    @property
     def keys(self) -> KeyRange:
         """The range as raw user keys."""
         return KeyRange(self.brange.raw_start_key, self.brange.raw_end_key)

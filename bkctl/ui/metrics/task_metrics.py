@@ -35,6 +35,22 @@ FINDINGS = MetricFamily(
 )
 _OWN_FAMILIES = {
     "doctor": (FINDINGS,),
+    "status": (
+        FINDINGS,
+        MetricFamily("chains", Gauge, "Number of backup chains."),
+        MetricFamily("unhealthy_chains", Gauge, "Chains that are damaged, inconsistent or stale."),
+        MetricFamily(
+            "restorable_timestamp_seconds",
+            Gauge,
+            "Unix time of the newest restorable backup, in the chain that is furthest behind.",
+        ),
+        MetricFamily(
+            "verified_timestamp_seconds",
+            Gauge,
+            "Unix time of the last verification, in the chain that is furthest behind.",
+        ),
+        MetricFamily("log_timestamp_seconds", Gauge, "Unix time of the log backup's checkpoint."),
+    ),
     "verify": (
         FINDINGS,
         MetricFamily(

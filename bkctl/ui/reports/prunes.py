@@ -25,9 +25,10 @@ def prune_document(
 
     `removed` holds the names of the deleted directories, or is None in a dry run.
     """
+    rules = {name: value for name, value in asdict(policy).items() if name != "within_months"}
     return {
         **removal_document(plan, removed),
-        "policy": {**asdict(policy), "leftovers_after": leftovers_after},
+        "policy": {**rules, "leftovers_after": leftovers_after},
         "untouched": [decision.name for decision in plan.of(DirectoryKind.OTHER)],
     }
 
@@ -117,7 +118,7 @@ def warnings(plan: PrunePlan) -> Iterator[str]:
     backup that it keeps.
     """
     yield from plan.warnings
-    yield from (decision.warning for decision in plan.decisions if decision.warning)
+    yield from dict.fromkeys(decision.warning for decision in plan.decisions if decision.warning)
     for decision in plan.of(DirectoryKind.DAMAGED):
         if not decision.is_kept:
             continue

@@ -16,6 +16,7 @@ from tests.source.replicas.clusters import (
     schemas,
     value_of,
 )
+from tests.support.backup_schedule import chain_shows
 from tests.support.console import bkctl
 from tests.tidb.made import meta_key
 from tests.tidb.stores import pairs_of
@@ -90,6 +91,20 @@ def test_without_a_majority_the_keys_are_uncertain_and_read_from_the_fuller_stor
     assert [bytes.fromhex(each["start_key"]) for each in found["uncertain"]] == [LOST]
     assert bkctl(*found["arguments"], "--name", "y").code == found["expected_exit_code"] == 8
     assert dict(pairs_of(tmp_path / "repo", "y-partial")) == ROWS
+
+
+@pytest.mark.thorough
+def test_later_backups_follow_the_majority_until_all_replicas_agree(tmp_path):
+    stores = make_cluster(tmp_path, HISTORY, losing(1))
+    repaired = make_cluster(tmp_path / "repaired", HISTORY)
+    assert backup(stores, tmp_path, "first", "--compare-replicas").code == 0
+    nights = (stores, True), (stores[1:], False), (stores[:2], True), (repaired, False)
+    for number, (available, differs) in enumerate(nights):
+        assert bkctl("status", "--storage", tmp_path / "repo").code == 5
+        done = backup(available, tmp_path, f"n{number}", "--incremental")
+        assert (done.code, "store 1 differs" in done.stderr) == (0, differs), done.stderr
+        assert chain_shows(tmp_path / "repo", f"n{number}") == ROWS
+    assert bkctl("status", "--storage", tmp_path / "repo").code == 0
 
 
 def test_a_missing_value_is_found_on_a_store_that_a_backup_does_not_read(tmp_path):

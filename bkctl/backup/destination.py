@@ -1,0 +1,79 @@
+"""Notice that a repository has vanished, as it does if its file system is not mounted.
+
+The repository cannot record its own absence. Each machine therefore notes the directories that it
+has backed up to, with their mount points. Losing a note only loses a warning.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from bkctl.backup.request import BackupRequest
+from bkctl.process.folders import state_directory
+
+
+def check_destination(request: BackupRequest, notify: Callable[[str], None]) -> None:
+    """Warn if the backup is about to go to another place than the earlier ones."""
+    if request.storage.scheme != "local":
+        return
+    path, mount = Path(request.storage.path), ""
+    with suppress(OSError):
+        mount = os.fsdecode(_note_of(path).read_bytes())
+    is_continued = bool(request.incremental or request.scope.start_ts)
+    has_parent = os.path.exists(path.parent)
+    if _is_unmounted(mount):
+        notify(
+            f"{path} was on the file system at {mount}, which is not mounted, so this backup goes "
+            f"to the one at {_mount_point(path)}. Mount it again; if the repository was moved, "
+            f"delete {_note_of(path)}"
+        )
+    elif mount and (is_continued or not has_parent) and _is_empty(path):
+        notify(
+            f"the earlier backups in {path} are gone, so a new repository is started there; check "
+            "that its file system is mounted"
+        )
+    elif request.incremental and not has_parent:
+        notify(
+            f"{path.parent} does not exist, so a new repository is started in {path}; unless this "
+            "is the first backup, check --storage, and that its file system is mounted"
+        )
+
+
+def remember_destination(request: BackupRequest) -> None:
+    """Note the mount point of a directory that has received a backup, if notes can be written."""
+    path = Path(request.storage.path)
+    if request.storage.scheme != "local" or _is_empty(path):
+        return
+    note, mount = _note_of(path), _mount_point(path)
+    with suppress(OSError):
+        known = os.fsdecode(note.read_bytes()) if note.exists() else ""
+        if known != mount and not _is_unmounted(known):
+            note.parent.mkdir(parents=True, exist_ok=True)
+            note.write_bytes(os.fsencode(mount))
+
+
+def _note_of(path: Path) -> Path:
+    return state_directory() / ".destinations" / hashlib.sha256(bytes(path)).hexdigest()[:16]
+
+
+def _is_unmounted(mount: str) -> bool:
+    if not mount.startswith("/"):
+        return False
+    # Looking into the directory first triggers an automount.
+    return not (os.path.exists(f"{mount}/.") and os.path.ismount(mount))
+
+
+def _mount_point(path: Path) -> str:
+    real = Path(os.path.realpath(path))
+    return str(next(filter(os.path.ismount, (real, *real.parents)), "/"))
+
+
+def _is_empty(path: Path) -> bool:
+    try:
+        return not os.listdir(path)
+    except OSError as e:
+        return isinstance(e, FileNotFoundError)

@@ -1,0 +1,82 @@
+"""Act on the repository's findings about replicas, and record what a backup finds itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from bkctl.backup.job import Job
+from bkctl.backup.request import BackupRequest
+from bkctl.repository.catalog.checks import (
+    NOT_RECORDED,
+    CheckRecords,
+    FindingKind,
+    OpenFinding,
+    backup_subject,
+    replicas_subject,
+)
+from bkctl.source.stores import StoreSource
+from bkctl.storage.base import DeniedError, Storage
+from bkctl.store.datadir.store_ident import StoreIdent
+
+
+class ComparisonNeededError(Exception):
+    """The repository has `findings` about the replicas, which were not compared for this backup."""
+
+    def __init__(self, findings: tuple[OpenFinding, ...]) -> None:
+        self.findings = findings
+
+
+def follow_replica_findings(request: BackupRequest, source: StoreSource, storage: Storage) -> None:
+    """Record this backup's comparison of the replicas, or demand one if a replica was outvoted."""
+    cluster_id, notify = source.stores.ident.cluster_id, source.context.notify
+    if request.replicas is not None:
+        try:
+            hides_keys = request.cipher is not None
+            request.replicas.record(CheckRecords(storage), cluster_id, hides_keys=hides_keys)
+        except DeniedError as e:
+            notify(f"{NOT_RECORDED}: {e}")
+    elif len(source.stores.sources) == 1:
+        warn_if_outvoted(storage, source.stores.ident, notify)
+    elif findings := _replica_findings(storage, cluster_id, notify):
+        raise ComparisonNeededError(findings)
+
+
+def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str], None]) -> None:
+    """Warn if a store that is read without the others is known to differ from them."""
+    findings = _replica_findings(storage, ident.cluster_id, notify)
+    if own := [each for each in findings if ident.store_id in each.stores]:
+        notify(
+            f"an earlier comparison found wrong data on this store ({own[0].message}), which this "
+            "backup can copy; remove the store, or back up all stores in one command"
+        )
+
+
+def _replica_findings(
+    storage: Storage, cluster_id: int, notify: Callable[[str], None]
+) -> tuple[OpenFinding, ...]:
+    try:
+        return CheckRecords(storage).findings(replicas_subject(cluster_id))
+    except DeniedError as e:
+        notify(f"the findings of earlier comparisons of the replicas are unknown: {e}")
+        return ()
+
+
+def record_base_damage(job: Job, message: str, notify: Callable[[str], None]) -> None:
+    """Warn of the corrupt file of a base backup that `message` names, and record the finding."""
+    notify(
+        f"{message}. The affected ranges were saved in full, but a restore may still need that "
+        "file; take another backup, which will not build on it"
+    )
+    for backup in job.base.chain.backups if job.base.chain else ():
+        found = [
+            OpenFinding(FindingKind.FILES, f"{file.name}: is not valid", time.time(), file.name)
+            for file in backup.meta.files
+            if file.name in message
+        ]
+        try:
+            CheckRecords(job.storage).update(
+                backup_subject(backup.name, backup.stored.sha256), found
+            )
+        except DeniedError as e:
+            notify(f"{NOT_RECORDED}: {e}")

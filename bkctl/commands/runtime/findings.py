@@ -1,0 +1,38 @@
+"""Record the corruption that a command other than `verify` has run into."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from typer.main import get_current_context  # type: ignore[attr-defined]
+
+from bkctl.errors import StorageError
+from bkctl.ui.terminal import log
+
+if TYPE_CHECKING:
+    from bkctl.storage.url import StorageSpec
+
+
+def record_corrupt_files(repository: StorageSpec, files: Iterable[tuple[str, str]]) -> None:
+    """Record corrupt `files`, each as BACKUP/FILE with a description; not in a dry run."""
+    from bkctl.repository.catalog.checks import NOT_RECORDED, CheckRecords, FindingKind, OpenFinding
+    from bkctl.repository.catalog.listing import read_catalog
+    from bkctl.storage.url import open_storage
+
+    by_backup: dict[str, list[OpenFinding]] = {}
+    for path, what in files:
+        name, _, file = path.partition("/")
+        finding = OpenFinding(FindingKind.FILES, f"{file}: {what}", time.time(), file)
+        by_backup.setdefault(name, []).append(finding)
+    ctx = get_current_context(silent=True)
+    if not by_backup or (ctx is not None and ctx.params.get("dry_run")):
+        return
+    try:
+        with open_storage(repository) as storage:
+            for backup in read_catalog(storage).backups:
+                if backup.is_complete:
+                    CheckRecords(storage).update(backup.subject, by_backup.get(backup.name, ()))
+    except StorageError as e:
+        log.warning("notice", f"{NOT_RECORDED}: {e}")

@@ -1,0 +1,177 @@
+"""Record what checks have found, so that later commands can act on it.
+
+    .bkctl-checks/SUBJECT.findings    the open findings; exists only while there are some
+    .bkctl-checks/SUBJECT.verified    when each level of verification last passed
+
+A subject is a backup, a log backup or the replicas of a cluster. The records are outside the
+backups' directories, which can be immutable, and br and earlier releases ignore them. A repository
+without records is valid. Nothing is recorded at a URL that is a single backup.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from enum import Enum
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from bkctl.codec.json_struct import decode, encode
+from bkctl.errors import CorruptionError
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME
+from bkctl.storage.base import NoSpaceError, NotFoundError, Storage, read_many
+from bkctl.storage.stored import open_stored
+
+NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
+_FINDINGS, _VERIFIED = ".findings", ".verified"
+_MAX_BYTES = 4 << 20
+_MAX_OF_A_KIND = 32
+_MAX_MESSAGE = 500
+_ALL_KEYS = KeyRange(b"", b"")
+_UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
+
+
+class FindingKind(str, Enum):
+    """What a finding is about. Only `FILES` keeps a backup from being restored."""
+
+    FILES = "files"
+    ROWS = "rows"
+    STORE = "store"
+    LOG = "log"
+    REPLICAS = "replicas"
+
+
+class OpenFinding(Struct, frozen=True, omit_defaults=True):
+    """A problem that no later check has cleared.
+
+    - `file`: the corrupt file, or "" if only a check of all files can clear the finding.
+    - `level`: the lowest level of verification that detects the corruption.
+    - `keys`, `stores`: the raw user keys in which a majority has outvoted these stores' replicas.
+    """
+
+    kind: FindingKind
+    message: str
+    found_at: _UnixTime = 0.0
+    file: str = ""
+    level: str = "sha256"
+    keys: KeyRange = _ALL_KEYS
+    stores: tuple[int, ...] = ()
+
+
+_NO_DETAILS = OpenFinding(FindingKind.FILES, "a check has failed, and its details are not recorded")
+
+
+def backup_subject(name: str, meta_sha256: bytes) -> str:
+    """Return the subject of a backup, which differs from that of a later one of the same name."""
+    return f"backup-{name}-{meta_sha256[:8].hex()}"
+
+
+def log_subject(cluster_id: int, task_start_ts: int) -> str:
+    """Return the subject of a log backup."""
+    return f"log-{cluster_id}-{task_start_ts}"
+
+
+def replicas_subject(cluster_id: int) -> str:
+    """Return the subject of a cluster's replicas."""
+    return f"replicas-{cluster_id}"
+
+
+class CheckRecords:
+    """The recorded checks of one repository. All methods can raise StorageError."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+
+    def all_findings(self) -> dict[str, tuple[OpenFinding, ...]]:
+        """Return the open findings of each subject that has some."""
+        subjects = [n.removesuffix(_FINDINGS) for n in self._names() if n.endswith(_FINDINGS)]
+        return dict(zip(subjects, read_many(self.findings, subjects), strict=True))
+
+    def findings(self, subject: str) -> tuple[OpenFinding, ...]:
+        """Return the open findings of `subject`. An invalid record counts as a finding."""
+        try:
+            return decode(self._read(subject + _FINDINGS), tuple[OpenFinding, ...])
+        except NotFoundError:
+            return ()
+        except (ValueError, CorruptionError):
+            return (_NO_DETAILS,)
+
+    def verified_subjects(self) -> set[str]:
+        """Return the subjects that have ever passed a verification."""
+        return {name.removesuffix(_VERIFIED) for name in self._names() if name.endswith(_VERIFIED)}
+
+    def verified(self, subject: str) -> dict[str, float]:
+        """Return the Unix time at which `subject` last passed each level of verification."""
+        try:
+            return decode(self._read(subject + _VERIFIED), dict[str, _UnixTime])
+        except (NotFoundError, ValueError, CorruptionError):
+            return {}
+
+    def update(
+        self, subject: str, found: Collection[OpenFinding], cleared: Collection[OpenFinding] = ()
+    ) -> None:
+        """Add the findings `found`, and remove those that a check has `cleared`."""
+        if not (found or cleared) or self._is_single_backup():
+            return
+        kept = [each for each in self.findings(subject) if each not in cleared]
+        findings, name = _bounded([*kept, *found]), f"{CHECKS_FOLDER}/{subject}{_FINDINGS}"
+        if not findings:
+            self._storage.delete(name)
+            return
+        try:
+            self._storage.write(name, encode(findings))
+        except NoSpaceError:
+            if all(each.kind is not FindingKind.FILES for each in findings):
+                raise
+            # A full disk is about to be pruned, which must know. An empty file needs no space.
+            self._storage.write(name, b"")
+
+    def add_pass(self, subject: str, level: str, now: float) -> None:
+        """Record that `subject` has passed a verification of all its files."""
+        if not self._is_single_backup():
+            times = self.verified(subject) | {level: round(now, 3)}
+            self._storage.write(f"{CHECKS_FOLDER}/{subject}{_VERIFIED}", json.dumps(times).encode())
+
+    def remove_obsolete(self, backup_names: Collection[str]) -> None:
+        """Delete the records of backups other than `backup_names`."""
+        self._storage.delete_all(
+            f"{CHECKS_FOLDER}/{name}"
+            for name in self._names()
+            if name.startswith("backup-")
+            and name.removeprefix("backup-").rpartition("-")[0] not in backup_names
+        )
+
+    def _names(self) -> list[str]:
+        with suppress(NotFoundError):
+            return [info.name.partition("/")[2] for info in self._storage.list(CHECKS_FOLDER)]
+        return []
+
+    def _read(self, name: str) -> bytes:
+        with open_stored(self._storage, f"{CHECKS_FOLDER}/{name}", _MAX_BYTES) as stored:
+            return stored.stream().take(stored.size)
+
+    def _is_single_backup(self) -> bool:
+        return self._storage.stat(META_NAME) is not None
+
+
+def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:
+    """Return the distinct findings. Too many of a kind become one about all files and keys."""
+    distinct = {(each.kind, each.file, each.keys, each.stores): each for each in findings}
+    result = []
+    for kind in FindingKind:
+        own = [
+            replace(e, message=e.message[:_MAX_MESSAGE])
+            for e in distinct.values()
+            if e.kind is kind
+        ]
+        if len(own) > _MAX_OF_A_KIND:
+            message = f"{own[0].message} (and {len(own) - 1:,} more findings)"
+            level = "deep" if any(each.level == "deep" for each in own) else "sha256"
+            stores = tuple(sorted({store for each in own for store in each.stores}))
+            own = [OpenFinding(kind, message, own[0].found_at, level=level, stores=stores)]
+        result += own
+    return result

@@ -1,0 +1,225 @@
+"""Show the health of a repository as text, as JSON and as warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from bkctl.codec.tso import physical_ms, to_datetime
+from bkctl.repository.catalog.checks import FindingKind, OpenFinding
+from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page
+from bkctl.ui.terminal.shell import shell_command
+
+_MAX_SHOWN = 3
+_WORST_FIRST = (Condition.DAMAGED, Condition.INCONSISTENT, Condition.STALE)
+
+
+class Status(Struct, frozen=True):
+    """The health of the repository at `url`, at the Unix time `now`."""
+
+    url: str
+    chains: list[ChainHealth]
+    log: LogHealth | None
+    now: float
+
+    @property
+    def condition(self) -> Condition:
+        """The worst verdict. A repository without backups is stale."""
+        found = {each.condition for each in self.chains} or {Condition.STALE}
+        if self.log is not None:
+            found.add(self.log.condition(self.chains, self.now))
+        return next((each for each in _WORST_FIRST if each in found), Condition.OK)
+
+
+def status_document(status: Status) -> dict[str, object]:
+    """Return the JSON document that `status --json` prints."""
+    log = status.log
+    return {
+        "storage": status.url,
+        "status": status.condition.value,
+        "chains": [_chain_document(status, each) for each in status.chains],
+        "log": log
+        and {
+            "storage": log.url,
+            "status": log.condition(status.chains, status.now).value,
+            "start_ts": log.range.start_ts,
+            "end_ts": log.range.end_ts,
+            "verified": _verified_document(log.verified),
+            "findings": list(map(_finding_document, log.findings)),
+        },
+    }
+
+
+def _chain_document(status: Status, chain: ChainHealth) -> dict[str, object]:
+    facts, times = chain.newest.facts, status.log and chain.times_with(status.log)
+    advice, command = _next_step(status, chain)
+    return {
+        "status": chain.condition.value,
+        "cluster_id": facts.cluster_id,
+        "store_id": facts.store_id,
+        "mode": facts.mode,
+        "scope": redaction.text(facts.scope.describe()),
+        "newest": chain.newest.name,
+        "restorable": [{"name": e.name, "end_ts": e.facts.end_ts} for e in chain.restorable],
+        "with_log": times and {"start_ts": times.start_ts, "end_ts": times.end_ts},
+        "age_seconds": None if chain.age is None else round(chain.age),
+        "restore": {"backups": [each.name for each in chain.chain], "size": chain.size},
+        "verified": _verified_document(chain.verified),
+        "findings": [
+            {"backup": e.backup or None, "current": e.is_current, **_finding_document(e.finding)}
+            for e in chain.problems
+        ],
+        "next": {"advice": advice, "command": command or None},
+    }
+
+
+def _verified_document(verified: Verified | None) -> dict[str, object] | None:
+    if verified is None:
+        return None
+    return {"name": verified.name, "level": verified.level, "time": verified.at}
+
+
+def _finding_document(finding: OpenFinding) -> dict[str, object]:
+    message = redaction.text(finding.message)
+    return {"kind": finding.kind.value, "message": message, "time": finding.found_at or None}
+
+
+def status_gauges(status: Status) -> dict[str, float]:
+    """Return the metrics; each time is that of the worst chain that is still continued."""
+    active = [each for each in status.chains if each.condition is not Condition.ARCHIVED]
+    ends = (0 if each.age is None else status.now - each.age for each in active)
+    checks = (each.verified.at if each.verified else 0 for each in active)
+    log_end_ms = physical_ms(status.log.range.end_ts) if status.log else 0
+    return {
+        "chains": len(status.chains),
+        "unhealthy_chains": sum(each.condition is not Condition.OK for each in active),
+        "restorable_timestamp_seconds": min(ends, default=0),
+        "verified_timestamp_seconds": min(checks, default=0),
+        "log_timestamp_seconds": log_end_ms / 1000,
+    }
+
+
+def status_warnings(status: Status) -> Iterator[str]:
+    """Yield a message for each problem that needs a person."""
+    if not status.chains:
+        yield f"{status.url}: there is no published backup; check the URL and the schedule"
+    for chain in status.chains:
+        if chain.condition is Condition.STALE:
+            age = format_duration(chain.age or 0)
+            yield f"{_title(chain)}: the newest backup is {age} old, which exceeds --max-age"
+        # A recorded finding in an earlier backup was reported by the check that found it.
+        urgent = [each for each in chain.problems if each.is_current or not each.finding.found_at]
+        yield from map(_describe, urgent[:_MAX_SHOWN])
+    if (log := status.log) is None:
+        return
+    if log.findings:
+        yield f"the log backup is corrupt: {log.findings[0].message}"
+    elif not any(each.times_with(log) for each in status.chains):
+        yield "the log cannot be restored, because no intact backup of its cluster ends in it"
+    yield from filter(None, [log.range.stall_warning(status.now)])
+
+
+def print_status(page: Page, status: Status) -> None:
+    """Print a few lines for each chain, and for the log."""
+    page.line(f"{status.url}: {status.condition.value if status.chains else 'no backups'}")
+    for chain in status.chains:
+        page.line("")
+        page.line(f"{page.bold(_title(chain))}: {chain.condition.value}")
+        for label, text in _chain_lines(status, chain):
+            page.line(f"  {label:<11} {text}")
+    if (log := status.log) is not None:
+        page.line("")
+        page.line(
+            f"{page.bold(f'log {log.url}')}: {log.condition(status.chains, status.now).value}"
+        )
+        page.line(f"  covers      {_time(log.range.start_ts)} to {_time(log.range.end_ts)}")
+        page.line(f"  verified    {_verified_text(log.verified, status.now)}")
+        for each in log.findings[:_MAX_SHOWN]:
+            page.line(f"  finding     {each.message}")
+
+
+def _chain_lines(status: Status, chain: ChainHealth) -> Iterator[tuple[str, str]]:
+    if chain.chain:
+        first, last = chain.restorable[0], chain.chain[-1]
+        ends = dict.fromkeys(_time(e.facts.end_ts) for e in (first, last) if e.facts.end_ts)
+        count = format_count(len(chain.restorable), "backup")
+        yield "restorable", f"{count}, as of {' to '.join(ends)}" if ends else count
+        yield "newest", f"{last.name}, {format_duration(chain.age or 0)} old"
+        if last.facts.is_lacking:
+            yield "", "it may be missing keys or writes; bkctl show has the details"
+        elif last.facts.reach < (last.facts.end_ts or 0):
+            yield "", f"it is known to have all writes up to {_time(last.facts.reach)}"
+        yield (
+            "restore",
+            f"{format_size(chain.size)} from {format_count(len(chain.chain), 'backup')}",
+        )
+        up_to = f", up to {chain.verified.name}" if chain.verified else ""
+        yield "verified", _verified_text(chain.verified, status.now) + up_to
+    else:
+        yield "restorable", "no complete backup"
+    if status.log is not None:
+        times = chain.times_with(status.log)
+        span = times and f"any time from {_time(times.start_ts)} to {_time(times.end_ts)}"
+        yield "with log", span or "no further time"
+    problems = sorted(chain.problems, key=lambda each: not each.is_current)
+    yield from (("finding", _describe(each)) for each in problems[:_MAX_SHOWN])
+    if len(problems) > _MAX_SHOWN:
+        yield "", f"and {len(problems) - _MAX_SHOWN:,} more (see --json)"
+    advice, command = _next_step(status, chain)
+    yield "next", f"{advice}:" if command else advice
+    if command:
+        yield "", command
+
+
+def _next_step(status: Status, chain: ChainHealth) -> tuple[str, str]:
+    """Return the advice for a chain, and its command or ""."""
+
+    def command(verb: str, name: str, *options: str) -> str:
+        return shell_command([verb, name, "--storage", status.url, *options])
+
+    name = chain.newest.name
+    current = {each.finding.kind: each.backup for each in chain.problems if each.is_current}
+    if chain.condition is Condition.DAMAGED:
+        advice = "run the scheduled backup now, which avoids the damage; to see what is affected"
+        return advice, command("verify", current.get(FindingKind.FILES, name))
+    if FindingKind.REPLICAS in current:
+        return "run bkctl doctor on the cluster, and remove the store that it names", ""
+    if FindingKind.ROWS in current:
+        return "list the inconsistent tables", command("verify", name, "--level", "rows")
+    if current:
+        return "run the scheduled backup now, and repeat the check that failed", ""
+    if chain.condition is Condition.STALE:
+        if chain is status.chains[0]:
+            return "run the scheduled backup now, and find out why it has stopped", ""
+        return "run the scheduled backup now; or, if that job has ended", command("pin", name)
+    if chain.verified is None:
+        verify = ["verify", "--storage", status.url, "--level", "deep"]
+        return "verify the files", shell_command(verify)
+    return "nothing; to test a restore", command("restore", name, "--to", "restored")
+
+
+def _title(chain: ChainHealth) -> str:
+    facts = chain.newest.facts
+    cluster = f"cluster {facts.cluster_id}" if facts.cluster_id else "an unknown cluster"
+    source = f"store {facts.store_id} of {cluster}" if facts.store_id else cluster
+    raw = ", RawKV" if facts.mode == "raw" else ""
+    return redaction.text(f"{source}{raw}, {facts.scope.describe()}")
+
+
+def _describe(problem: Problem) -> str:
+    message = problem.finding.message
+    return f"backup {problem.backup}: {message}" if problem.backup else message
+
+
+def _verified_text(verified: Verified | None, now: float) -> str:
+    if verified is None:
+        return "never"
+    return f"{format_duration(max(0, now - verified.at))} ago at level {verified.level}"
+
+
+def _time(ts: int) -> str:
+    return f"{to_datetime(ts):%Y-%m-%dT%H:%M:%S}.{physical_ms(ts) % 1000:03d}Z"

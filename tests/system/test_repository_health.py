@@ -1,0 +1,320 @@
+"""What one command finds in a repository, and what the next one does about it."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import json
+import os
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from bkctl.codec.tso import compose
+from bkctl.storage import local
+from bkctl.storage.base import ChangedError
+from examples.tikv_store import TikvStore
+from tests.support.backup_schedule import chain_shows, store_shows
+from tests.support.console import bkctl
+from tests.support.oracles import require_shared
+from tests.system.test_year_of_cron import fill_disk
+from tests.tidb.made import MadeTidb
+
+pytestmark = pytest.mark.usefixtures("one_process")
+KEY = "--crypter.method", "aes128-ctr", "--crypter.key"
+
+
+class Site:
+    """A store that got one row per table on each of the last 40 days, and its repository."""
+
+    def __init__(self, folder):
+        self.db, self.repo, self.now = folder / "store", folder / "repo", time.time()
+        with TikvStore(self.db) as store:
+            store.set_regions([(2, b"", b"", 5)])
+            tidb = MadeTidb(store, self.ts(50))
+            tables = [tidb.create_table("test", name)["id"] for name in "ab"]
+            for age in range(40, 0, -1):
+                tidb.ts = self.ts(age - 0.5)
+                for table_id in tables:
+                    tidb.insert(table_id, age, b"value")
+            store.flush()
+
+    def ts(self, age):
+        return compose(int((self.now - age * 86400) * 1000))
+
+    def run(self, *args):
+        return bkctl(*args, "--storage", self.repo)
+
+    def backup(self, name, age, *options):
+        what = "--db", self.db, "--name", name, "--end-ts", self.ts(age)
+        done = self.run("backup", *what, "--warnings-only", "--json", *options)
+        assert done.code == 0, done.stderr
+        return done
+
+    def flip(self, name):
+        """Corrupt the files of a backup, or repair them again."""
+        for path in (self.repo / name).glob("*.sst"):
+            data = path.read_bytes()
+            path.write_bytes(data[:9] + bytes([data[9] ^ 1]) + data[10:])
+
+    def names(self):
+        return {each.parent.name for each in self.repo.glob("*/backupmeta")}
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = Site(tmp_path)
+    site.backup("old", 30)
+    site.backup("full", 5)
+    site.backup("incr", 4, "--incremental")
+    return site
+
+
+def test_verify_reads_the_bases_of_latest_and_says_when_it_does_not(site):
+    site.flip("full")
+    done = site.run("verify", "incr")
+    assert (done.code, "were not read (full)" in done.stdout) == (0, True)
+    for name in (), ("latest",):
+        done = site.run("verify", *name, "--json")
+        assert (done.code, done.document["name"], done.document["status"]) == (5, "incr", "damaged")
+        assert [each["name"] for each in done.document["bases"]] == ["full"]
+    assert "full is corrupt" in site.run("verify", "incr", "--warnings-only").stderr
+
+
+@pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])
+@pytest.mark.parametrize(("corrupt", "base"), [("full", ""), ("incr", "full")])
+def test_the_next_backup_avoids_what_any_command_found(site, tmp_path, finder, corrupt, base):
+    site.flip(corrupt)
+    if finder == "copy":
+        done = bkctl("copy", site.repo, tmp_path / "copy")
+    else:
+        done = site.run(finder, *(("--to", tmp_path / "out") if finder == "restore" else ()))
+    assert (done.code, site.run("status").code) == (5, 5)
+    done = site.backup("next", 3, "--incremental")
+    assert (done.document.get("base", ""), f"{corrupt} is corrupt" in done.stderr) == (base, True)
+    assert chain_shows(site.repo) == store_shows(site.db, site.ts(3))
+    assert site.backup("later", 2, "--incremental").stderr == ""
+    done = site.run("status", "--warnings-only")
+    assert (done.code, done.stdout + done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("pattern", ["*.sst", "backupmeta", "report.json", "*"])
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_base_with_lost_files_starts_a_new_chain(site, pattern, is_explicit):
+    for path in (site.repo / "full").glob(pattern):
+        path.unlink() if "*" in pattern else path.write_bytes(b"\xff" * 50)
+    done = site.backup("next", 3, f"--start-ts={site.ts(4)}" if is_explicit else "--incremental")
+    assert (done.document["start_ts"], "starts a new chain" in done.stderr) == (0, True)
+    assert chain_shows(site.repo) == store_shows(site.db, site.ts(3))
+
+
+def test_only_a_check_that_reads_the_file_clears_a_finding(site):
+    site.flip("full")
+    assert site.run("verify", "--level", "deep").code == 5
+    assert (site.run("verify", "--level", "size").code, site.run("status").code) == (0, 5)
+    site.flip("full")
+    for part in "1/2", "2/2":
+        assert site.run("verify", "--subset", part).code == 0
+    assert site.run("status").code == 0
+    assert site.backup("next", 3, "--incremental").document["base"] == "incr"
+
+
+def test_a_wrong_key_or_a_read_error_is_no_finding(site, monkeypatch):
+    site.backup("secret", 3, *KEY, "11" * 16)
+    assert site.run("verify", "--level", "deep", *KEY, "22" * 16).code == 2
+    read_at = local.LocalReader.read_at
+
+    def failing(reader, *args):
+        if reader._name.endswith(".sst"):
+            raise local.os_failure("", "", "cannot be read", OSError(errno.EIO, ""))
+        return read_at(reader, *args)
+
+    monkeypatch.setattr(local.LocalReader, "read_at", failing)
+    assert site.run("verify", "--all").code == 1
+    assert not (site.repo / ".bkctl-checks").exists()
+
+
+def test_a_read_only_repository_is_verified(site, monkeypatch):
+    def refuse(*args, **options):
+        raise OSError(errno.EROFS, "")
+
+    monkeypatch.setattr(local, "write_temporary", refuse)
+    done = site.run("verify", "--warnings-only")
+    assert (done.code, done.stdout + done.stderr) == (0, "")
+    site.flip("incr")
+    done = site.run("verify")
+    assert (done.code, "warning: incr: the result cannot be recorded" in done.stderr) == (5, True)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_corrupt_chain_takes_no_place_and_expires_as_usual(site, monkeypatch, is_full):
+    site.backup("oldest", 35)
+    site.flip("full")
+    with monkeypatch.context() as patch:
+        if is_full:
+            fill_disk(patch)
+        assert (site.run("verify").code, site.run("prune", "--keep-last", 1).code) == (5, 0)
+    assert site.names() == {"old", "full", "incr"}
+    site.backup("next", 3, "--incremental")
+    site.run("prune", "--keep-last", 1)
+    assert os.listdir(site.repo) == ["next"]
+
+
+def test_all_commands_agree_on_latest_and_a_scheduled_check_covers_each_chain(site, tmp_path):
+    site.backup("tables", 2, "--filter", "test.a", *KEY, "11" * 16)
+    assert site.run("show", "latest", "--json").document["name"] == "incr"
+    assert site.run("pin", "latest", "--json").document["backups"][0]["name"] == "incr"
+    assert site.run("merge", "--dry-run", "--json").document["merged_from"] == ["full", "incr"]
+    bkctl("copy", site.repo, tmp_path / "copy", "latest")
+    assert sorted(os.listdir(tmp_path / "copy")) == ["full", "incr"]
+    assert site.run("verify", "--level", "deep").code == 0
+    site.flip("tables")
+    assert (site.run("verify", "latest").code, site.run("verify").code) == (0, 5)
+
+
+@pytest.mark.parametrize("start", [4, 3])
+def test_changes_uses_a_filtered_chain_that_has_the_tables(site, start):
+    for age in 3, 1:
+        site.backup(f"t{age}", age, "--incremental", "--filter", "test.a")
+    changes = "changes", "--start-ts", site.ts(start), "--filter"
+    done = site.run(*changes, "test.a")
+    assert (done.code, f"{start - 1} inserted" in done.stdout) == (0, True), (
+        done.stdout + done.stderr
+    )
+    assert site.run(*changes, "test.*").code == 2
+
+
+@pytest.mark.parametrize(("lost", "used"), [("last", "incr"), ("full", "old")])
+def test_lost_keys_are_filled_from_the_newest_backup_that_has_them(site, tmp_path, lost, used):
+    site.backup("last", 3, "--incremental")
+    for path in (site.repo / lost).glob("*.sst"):
+        path.unlink()
+    done = site.run("restore", "--to", tmp_path / "out", "--skip-damaged", "--fill-from", site.repo)
+    assert f"backup {used}" in done.stdout + done.stderr
+    if used == "incr":
+        assert store_shows(tmp_path / "out").keys() == store_shows(site.db, site.ts(4)).keys()
+
+
+def test_status_shows_times_sizes_checks_and_age(site, tmp_path):
+    site.run("verify", "--level", "deep")
+    site.backup("once", 20, "--filter", "test.a")
+    done = site.run("status", "--json", "--max-age", "5d", "--metrics-file", tmp_path / "m.prom")
+    chain, once = done.document["chains"]
+    assert (done.code, chain["status"], once["status"]) == (9, "ok", "stale")
+    assert [each["name"] for each in chain["restorable"]] == ["old", "full", "incr"]
+    size = sum(each.stat().st_size for each in site.repo.glob("[fi]*/*.sst"))
+    assert chain["restore"] == {"backups": ["full", "incr"], "size": size}
+    assert (chain["verified"]["level"], once["verified"]) == ("deep", None)
+    assert "bkctl_status_unhealthy_chains 1" in (tmp_path / "m.prom").read_text()
+    assert bkctl(*once["next"]["command"].split()[1:]).code == 0
+    assert [site.run("status", "--max-age", age).code for age in ("5d", "3d")] == [0, 9]
+    next(site.repo.glob("full/*.sst")).unlink()
+    assert site.run("status").code == 5
+
+
+def test_a_stopped_log_is_reported(site, monkeypatch):
+    log = require_shared() / "pitr" / "log"
+    end = (int(site.run("status", "--log", log, "--json").document["log"]["end_ts"]) >> 18) / 1000
+    for age, is_stalled in (600, False), (7200, True):
+        monkeypatch.setattr(time, "time", lambda age=age: end + age)
+        for command in ["status"], ["verify", "--level", "size"]:
+            assert ("has not advanced" in site.run(*command, "--log", log).stderr) == is_stalled
+
+
+@pytest.mark.parametrize(
+    ("span", "keeps", "warns"),
+    [("6m", True, True), ("6mo", True, False), ("1y", True, False), ("6min", False, False)],
+)
+def test_keep_within_does_not_take_months_for_minutes(site, span, keeps, warns):
+    done = site.run("prune", "--keep-within", span, "--warnings-only")
+    assert (done.code, "old" in site.names(), bool(done.stderr)) == (0, keeps, warns)
+
+
+def test_minutes_stay_minutes_for_frequent_backups(site):
+    site.backup("soon", 3.999)
+    site.run("prune", "--keep-within", "6m")
+    assert site.names() == {"full", "incr", "soon"}
+
+
+def test_another_users_backup_blocks_nothing_and_keeps_its_base(site, tmp_path, monkeypatch):
+    open_child = local.open_child
+
+    def denying(parent, name):
+        if name == "incr":
+            raise OSError(errno.EACCES, "")
+        return open_child(parent, name)
+
+    monkeypatch.setattr(local, "open_child", denying)
+    assert "incr cannot be read" in site.backup("next", 3, "--incremental").stderr
+    site.backup("new", 2)
+    for command in ["restore", "--to", tmp_path / "out"], ["verify"], ["prune", "--keep-last", 1]:
+        done = site.run(*command, "--warnings-only")
+        assert (done.code, "incr cannot be read" in done.stderr) == (0, True), done.stderr
+    assert site.names() == {"old", "full", "incr", "new"}
+    assert site.run("restore", "incr", "--to", tmp_path / "other").code == 1
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_root_leaves_the_records_to_the_repositorys_owner(site):
+    os.chown(site.repo, 1234, 1234)
+    site.run("verify")
+    records = site.repo / ".bkctl-checks"
+    assert {each.stat().st_uid for each in (records, *records.iterdir())} == {1234}
+
+
+def test_without_file_locks_one_of_several_exchanges_wins(tmp_path, monkeypatch):
+    def refuse(*args):
+        raise OSError(errno.ENOLCK, "")
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    storage = local.LocalStorage(tmp_path)
+    storage.create("lock", b"old")
+    with ThreadPoolExecutor(4) as pool:
+        tries = [pool.submit(storage.exchange, "lock", b"old", b"%d" % n) for n in range(4)]
+    assert sum(isinstance(each.exception(), ChangedError) for each in tries) == 3
+    assert tries[int(storage.read("lock"))].exception() is None
+    assert os.listdir(tmp_path) == ["lock"]
+
+
+def test_a_filter_that_was_recorded_as_typed_is_the_same_filter(site):
+    rules = "--filter", "test.B", "--filter", "test.a"
+    site.backup("before", 3, *rules)
+    claim = json.loads((path := site.repo / "before" / "backup.lock").read_text())
+    claim["settings"]["filter"] = rules[1::2]
+    path.write_text(json.dumps(claim))
+    assert site.backup("after", 2, "--incremental", *rules).document["base"] == "before"
+
+
+@pytest.mark.parametrize(
+    ("place", "code"),
+    [
+        ("~/repo", 0),
+        ("$HOME/repo", 0),
+        ("${HOME}/repo", 0),
+        ("$UNSET/x", 2),
+        ("u@nas:x", 2),
+        ("nas:/x", 2),
+    ],
+)
+def test_a_misleading_path_is_literal_only_if_it_has_backups(
+    site, tmp_path, monkeypatch, place, code
+):
+    monkeypatch.chdir(tmp_path)
+    command, home = ("list", "--storage", place, "--json"), {"HOME": str(tmp_path)}
+    assert bkctl(*command, env=home).code == code
+    shutil.copytree(site.repo / "old", tmp_path / place / "old")
+    assert len(bkctl(*command, env=home).document["backups"]) == 1
+
+
+def test_a_lost_mount_is_reported_every_night(site, monkeypatch):
+    with monkeypatch.context() as patch:
+        is_mount = os.path.ismount
+        patch.setattr(
+            os.path, "ismount", lambda path: str(path) == str(site.repo) or is_mount(path)
+        )
+        assert site.backup("mounted", 3).stderr == ""
+    shutil.rmtree(site.repo)
+    for age in 2, 1:
+        assert "is not mounted" in site.backup(f"n{age}", age).stderr
