@@ -13,6 +13,9 @@ from enum import Enum
 
 from bkctl.errors import ClusterError
 
+ELECTION_SECONDS = 10.0
+"""Long enough for PD to elect a leader, and short enough to report a mistyped address quickly."""
+
 
 class RetryCause(Enum):
     """The reason why a cluster request is retried, which determines the backoff.

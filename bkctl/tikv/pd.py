@@ -21,7 +21,7 @@ from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
 from bkctl.security import Tls
 from bkctl.tikv.channels import Channels
-from bkctl.tikv.deadline import Deadline, RetryCause
+from bkctl.tikv.deadline import ELECTION_SECONDS, Deadline, RetryCause
 from bkctl.tikv.messages import read_region
 
 if TYPE_CHECKING:
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 DEADLINE_SECONDS = 30.0
 """The time limit for a PD request, including leader changes."""
 
-# Long enough for a leader election, and short enough to report a mistyped address quickly.
-_FIRST_SECONDS = 10.0
 _TRY_SECONDS = 10.0
 _TLS_SECONDS = 1.0
 _PAGE = 512
@@ -107,7 +105,7 @@ class PdClient:
         self._leader = ""
         self._cluster_id = 0
         try:
-            self._find_leader(self.deadline(min(seconds, _FIRST_SECONDS)))
+            self._find_leader(self.deadline(min(seconds, ELECTION_SECONDS)))
         except ClusterError as connection_error:
             self.close()
             tls_hint = "" if tls else ", and specify --ca if the cluster uses TLS"

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from bkctl.errors import ClusterError, UsageError
-from bkctl.regions.pd_server import ask_pd
 from bkctl.security import Tls
+from bkctl.tikv.pd_server import PdUnavailableError, ask_pd
 
 PAUSE_SECONDS = 300
 
@@ -133,6 +133,8 @@ class _Pause:
     def _post(self, path: str, content: dict[str, object]) -> list[str]:
         try:
             ask_pd(self._urls, path, lambda answer: None, self._tls, json.dumps(content).encode())
+        except PdUnavailableError:
+            raise  # Each further request would wait just as long.
         except UsageError as e:
             return [str(e)]
         return []

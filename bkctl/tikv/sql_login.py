@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -43,7 +42,7 @@ def log_in(
         charset="utf8mb4",
         autocommit=True,
         connect_timeout=_CONNECT_SECONDS,
-        ssl=None if tls is None else _context(tls),
+        ssl=None if tls is None else tls.context(),
     )
     try:
         return connect(password=_as_typed(password))
@@ -57,10 +56,3 @@ def log_in(
 
 def _as_typed(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
-
-
-def _context(tls: Tls) -> ssl.SSLContext:
-    context = tls.context()
-    # Python 3.13 sets this flag, which rejects certificates that MySQL clients accept.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import Tls, make_tls
 from bkctl.tikv.pd import PdClient
+from bkctl.tikv.safe_point import fetch_gc_safe_point
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Certificates, Cluster
@@ -61,6 +62,21 @@ def test_an_expired_certificate_is_reported(tmp_path: Path, ask: Ask) -> None:
         pytest.raises(UsageError, match="failed verification: certificate has expired"),
     ):
         ask(cluster.pd_address, make_tls(files.ca, None, None))
+
+
+def test_a_ca_without_key_usage_is_accepted_with_the_defaults_of_python_3_13(
+    files: tuple[Certificates, Certificates], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, create = files[0], ssl.create_default_context
+
+    def strict(cafile: Path) -> ssl.SSLContext:
+        context = create(cafile=cafile)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    with Cluster(tmp_path, tls=own) as cluster:
+        monkeypatch.setattr(ssl, "create_default_context", strict)
+        assert fetch_gc_safe_point(cluster.pd_address, Tls(own.ca, own.cert, own.key)) == 0
 
 
 def test_the_region_map_is_read_over_tls(

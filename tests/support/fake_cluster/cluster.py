@@ -327,5 +327,6 @@ def _context(tls: Certificates | None) -> ssl.SSLContext | None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=str(tls.ca))
     context.load_cert_chain(tls.cert, tls.key)
     context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in PD
     context.set_alpn_protocols(["h2", "http/1.1"])
     return context

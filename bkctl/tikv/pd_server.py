@@ -2,35 +2,48 @@
 
 A server that misbehaves (with an unexpected, truncated, very slow or missing response) uses up at
 most its share of the time before the next server is tried.
+
+The policy is that of the gRPC requests: no proxy is used, the same certificates are accepted, and a
+leader election is waited for. If no member is running, the request fails without a retry, so that
+work on a cluster that is down starts at once.
 """
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable
 from http import HTTPStatus
 from http.client import HTTPException
-from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urljoin, urlsplit
 
 from msgspec import Struct
 
 from bkctl.codec.json_text import loads
-from bkctl.errors import UsageError
+from bkctl.errors import ClusterError, UsageError
 from bkctl.security import Tls, tls_problem, try_tls, wrapped_errors
+from bkctl.tikv.deadline import ELECTION_SECONDS, Deadline, RetryCause
 
 if TYPE_CHECKING:
-    import requests
+    import urllib3
 
 DEADLINE_SECONDS = 20.0
 """The overall time limit for getting a response from any of the servers."""
 
 _CONNECT_SECONDS = 3.0
+# A former leader that hangs must not use up the time for the election.
+_RETRY_SECONDS = 6.0
 _MAX_ANSWER = 4 << 20
 _MAX_ERROR_TEXT = 200
 _MAX_REDIRECTS = 5
 _CHUNK = 64 << 10
+# PD uses status 500 for permanent errors too, so only the text identifies an election. A new leader
+# is "not bootstrapped" until it has loaded the cluster. Source: PD's pkg/errs/errno.go.
+_ELECTION = re.compile(
+    rb"redirect|not? leader|leader (is nil|changed)|not started|not bootstrapped", re.IGNORECASE
+)
 
 _Answer = TypeVar("_Answer")
 
@@ -39,12 +52,23 @@ class PdRouteMissingError(UsageError):
     """Every PD server that responded returned HTTP 404, so this version of PD lacks the route."""
 
 
+class PdUnavailableError(UsageError):
+    """PD has had no working leader for longer than an election takes."""
+
+
+class _DisconnectedError(ValueError):
+    """The server accepted the connection and dropped it, as a member that restarts does."""
+
+
 class _StatusError(ValueError):
     """A response whose HTTP status is not 200."""
 
     def __init__(self, status: int, content: bytes) -> None:
         super().__init__(f"PD returned HTTP {status}{_error_suffix(content)}")
         self.status = status
+        self.is_election = status == HTTPStatus.SERVICE_UNAVAILABLE or (
+            status == HTTPStatus.INTERNAL_SERVER_ERROR and bool(_ELECTION.search(content))
+        )
 
 
 def ask_pd(
@@ -88,23 +112,34 @@ def _ask_in_turn(
             f"--pd {urls!a} contains no PD address; check --pd, which takes a URL like "
             "http://10.0.0.1:2379"
         )
-    end = time.monotonic() + DEADLINE_SECONDS
-    errors_per_pd_server = []
-    statuses: set[int] = set()
-    for number, endpoint in enumerate(endpoints):
-        if "://" not in endpoint:
-            endpoint = f"{'https' if tls else 'http'}://{endpoint}"
-        share = (end - time.monotonic()) / (len(endpoints) - number)
+    scheme = "https" if tls else "http"
+    endpoints = [each if "://" in each else f"{scheme}://{each}" for each in endpoints]
+    election: Deadline | None = None
+    while True:
+        attempt = Deadline(DEADLINE_SECONDS if election is None else _RETRY_SECONDS)
+        errors: dict[str, ValueError] = {}
+        for number, endpoint in enumerate(endpoints):
+            share = attempt.left / (len(endpoints) - number)
+            try:
+                return read(_fetch_within(share, _Request(method, endpoint + path, tls, content)))
+            except ValueError as e:
+                errors[endpoint] = e
+        message = "".join(f"{endpoint}: {e}; " for endpoint, e in errors.items()) + "check --pd"
+        if not any(map(_is_transient, errors.values())):
+            statuses = {e.status for e in errors.values() if isinstance(e, _StatusError)}
+            kind = PdRouteMissingError if statuses == {HTTPStatus.NOT_FOUND} else UsageError
+            raise kind(message)
+        election = election or Deadline(ELECTION_SECONDS)
         try:
-            if urlsplit(endpoint).scheme not in ("http", "https"):
-                raise ValueError("the address is not a URL like http://10.0.0.1:2379")
-            return read(_fetch_within(share, _Request(method, endpoint + path, tls, content)))
-        except ValueError as e:
-            errors_per_pd_server.append(f"{endpoint}: {e}")
-            if isinstance(e, _StatusError):
-                statuses.add(e.status)
-    kind = PdRouteMissingError if statuses == {HTTPStatus.NOT_FOUND} else UsageError
-    raise kind(f"{'; '.join(errors_per_pd_server)}; check --pd")
+            election.wait(RetryCause.UNREACHABLE, message)
+        except ClusterError:
+            raise PdUnavailableError(message) from None
+
+
+def _is_transient(error: ValueError) -> bool:
+    if isinstance(error, _StatusError):
+        return error.is_election
+    return isinstance(error, _DisconnectedError)
 
 
 class _Request(Struct, frozen=True):
@@ -114,16 +149,6 @@ class _Request(Struct, frozen=True):
     url: str
     tls: Tls | None
     content: bytes | None
-
-    def prepared(self, session: requests.Session) -> requests.PreparedRequest:
-        import requests
-
-        return session.prepare_request(requests.Request(self.method, self.url, data=self.content))
-
-    def settings(self, session: requests.Session) -> dict[str, Any]:
-        ca = str(self.tls.ca) if self.tls and self.tls.ca else None
-        cert = self.tls.pair if self.tls else None
-        return dict(session.merge_environment_settings(self.url, {}, True, ca, cert))
 
 
 def _fetch_within(seconds: float, query: _Request) -> bytes:
@@ -160,21 +185,19 @@ def _parse(answer: bytes) -> object:
 
 def _fetch(query: _Request, seconds: float) -> bytes:
     """Return the body of a successful response; raise ValueError for any failure."""
-    import requests
-    import urllib3
+    from urllib3.exceptions import HTTPError, ProtocolError, SSLError
 
     end = time.monotonic() + seconds
     try:
-        with requests.Session() as session:
-            return _content(session, query, end)
-    except (requests.RequestException, urllib3.exceptions.HTTPError, OSError, HTTPException) as e:
-        is_disconnected = isinstance(e, requests.ConnectionError) and not isinstance(
-            e, requests.Timeout
-        )
-        refused = _diagnose_tls(
-            query, min(_CONNECT_SECONDS, end - time.monotonic()), is_disconnected
-        )
-        raise ValueError(refused or tls_problem(e) or _describe_connection_error(e)) from None
+        return _content(query, end)
+    except (HTTPError, OSError, HTTPException) as e:
+        left = min(_CONNECT_SECONDS, end - time.monotonic())
+        refused = _diagnose_tls(query, left, isinstance(e, ProtocolError | SSLError))
+        if problem := refused or tls_problem(e):
+            raise ValueError(problem) from None
+        is_reset = any(isinstance(each, ConnectionResetError) for each in wrapped_errors(e))
+        kind = _DisconnectedError if is_reset else ValueError
+        raise kind(_describe_connection_error(e)) from None
 
 
 def _describe_connection_error(error: Exception) -> str:
@@ -208,28 +231,41 @@ def _diagnose_tls(query: _Request, seconds: float, is_disconnected: bool) -> str
     return try_tls(at.hostname, at.port or 443, query.tls, seconds, "http/1.1")
 
 
-def _content(session: requests.Session, query: _Request, end: float) -> bytes:
-    request = query.prepared(session)
-    settings = query.settings(session)
+def _content(query: _Request, end: float) -> bytes:
+    import urllib3
+
+    url = query.url
     for _ in range(_MAX_REDIRECTS + 1):
+        scheme = urlsplit(url).scheme
+        if scheme not in ("http", "https"):
+            raise ValueError("the address is not a URL like http://10.0.0.1:2379")
+        context = (query.tls or Tls()).context() if scheme == "https" else None
         left = max(0.1, end - time.monotonic())
-        with session.send(
-            request, timeout=(min(left, _CONNECT_SECONDS), left), allow_redirects=False, **settings
-        ) as answer:
-            if answer.next is not None:
-                # Follow redirects here, because requests would read their entire body.
-                request = answer.next
+        with (
+            urllib3.PoolManager(ssl_context=context) as pool,
+            pool.request(
+                query.method,
+                url,
+                body=query.content,
+                timeout=urllib3.Timeout(connect=min(left, _CONNECT_SECONDS), read=left),
+                retries=False,
+                redirect=False,  # urllib3 would read the entire body of a redirect
+                preload_content=False,
+            ) as answer,
+        ):
+            if location := answer.get_redirect_location():
+                url = urljoin(url, location)
                 continue
             content = _read(answer, end)
-            if answer.status_code != 200:
-                raise _StatusError(answer.status_code, content)
+            if answer.status != HTTPStatus.OK:
+                raise _StatusError(answer.status, content)
             return content
     raise ValueError(f"PD redirected the request more than {_MAX_REDIRECTS} times")
 
 
-def _read(answer: requests.Response, end: float) -> bytes:
+def _read(answer: urllib3.BaseHTTPResponse, end: float) -> bytes:
     content = bytearray()
-    for piece in answer.iter_content(_CHUNK):
+    for piece in answer.stream(_CHUNK, decode_content=True):
         content += piece
         if len(content) > _MAX_ANSWER:
             raise ValueError(

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.regions.safe_point import fetch_gc_safe_point
+from bkctl.tikv.safe_point import fetch_gc_safe_point
 
 
 class FakePd(ThreadingHTTPServer):

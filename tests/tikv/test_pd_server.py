@@ -8,9 +8,9 @@ import time
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.regions import pd_server
-from bkctl.regions.keyspace_names import fetch_keyspace_id
-from bkctl.regions.safe_point import fetch_gc_safe_point
+from bkctl.tikv import pd_server
+from bkctl.tikv.keyspace_names import fetch_keyspace_id
+from bkctl.tikv.safe_point import fetch_gc_safe_point
 from tests.regions.fake_pd import (
     Behaviour,
     answering,
@@ -52,7 +52,54 @@ ALIKE = ("stall", "drops of a head")
 @pytest.fixture(autouse=True)
 def _short_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pd_server, "DEADLINE_SECONDS", SECONDS)
-    monkeypatch.setenv("NO_PROXY", "*")
+    monkeypatch.setattr(pd_server, "ELECTION_SECONDS", 0)
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Record the pauses before retries, and skip them."""
+    causes: list[object] = []
+
+    def wait(deadline: object, cause: object, failure: str) -> None:
+        causes.append(cause)
+        assert len(causes) < 10
+
+    monkeypatch.setattr(pd_server.Deadline, "wait", wait)
+    return causes
+
+
+@pytest.mark.parametrize(
+    "electing",
+    [
+        answering(b"no leader", "503 Unavailable"),
+        answering(b"[PD:apiutil:ErrRedirect]redirect failed", "500 Error"),
+        answering(b"redirect to not leader", "500 Error"),
+        answering(b"TiKV cluster not bootstrapped, please start TiKV first", "500 Error"),
+        resetting,
+    ],
+)
+def test_an_election_is_waited_for(electing: Behaviour, waits: list[object]) -> None:
+    answers = iter([electing, electing, SOUND] * 2)
+    with fake_pd(lambda *connection: next(answers)(*connection)) as pd:
+        assert fetch_gc_safe_point(f"127.0.0.1:1,{pd.address}") == 440000000000000000
+        pd_server.send_to_pd(pd.address, "POST", "/config", b"")
+    assert len(waits) == 4
+
+
+@pytest.mark.parametrize("status", ["403 Forbidden", "404 Not Found", "500 Error"])
+def test_stopped_members_and_refusals_are_not_retried(status: str, waits: list[object]) -> None:
+    with fake_pd(answering(b"invalid", status)) as pd, pytest.raises(UsageError):
+        fetch_gc_safe_point(f"127.0.0.1:1,{pd.address}")
+    assert not waits
+
+
+def test_no_proxy_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fake_pd(answering(b"", "403 Forbidden")) as proxy, fake_pd(SOUND) as pd:
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("http_proxy", f"http://{proxy.address}")
+        assert fetch_gc_safe_point(pd.address) == 440000000000000000
+    assert not proxy.paths
 
 
 @pytest.mark.thorough
