@@ -201,7 +201,8 @@ def topology_executor(
     except ImportError:
         raise missing_library("--topology", "asyncssh>=2.19") from None
     hosts = cluster.topology.hosts
-    schemes = sorted({each.scheme for each in (storage, other_storage) if each is not None})
+    storages = [each for each in (storage, other_storage) if each is not None]
+    schemes = sorted({each.scheme for each in storages})
     pairs = [(host, instance) for host in hosts for instance in host.instances]
     stores = {pair: _store(number, *pair) for number, pair in enumerate(pairs, 1)}
 
@@ -210,7 +211,6 @@ def topology_executor(
         jobs = max(1, min(cluster.jobs or default, 4 * cores))
         return {f"{RESOURCE}{stores[host, each].id}": jobs for each in host.instances}
 
-    variables = [name for each in schemes for name in _VARIABLES_BY_SCHEME.get(each, "").split()]
     modules = [name for each in schemes for name in _MODULES_BY_SCHEME.get(each, ())]
     with contextlib.ExitStack() as stack:
         relay = stack.enter_context(RelayServer())
@@ -219,7 +219,7 @@ def topology_executor(
             SshClient.load(cluster.login),
             ("distributed", *modules, *required_modules),
             resources,
-            {name: os.environ[name] for name in variables if name in os.environ},
+            _storage_environment(storages),
             cluster.work_dir,
             relay,
         )
@@ -232,6 +232,19 @@ def topology_executor(
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
         yield TopologyExecutor(scheduler, up, relay, warn, cluster.quorum_hint)
+
+
+def _storage_environment(storages: Sequence[StorageSpec]) -> dict[str, str]:
+    """Return the environment variables with which the hosts access `storages`."""
+    names = (
+        name for each in storages for name in _VARIABLES_BY_SCHEME.get(each.scheme, "").split()
+    )
+    environment = {name: os.environ[name] for name in names if name in os.environ}
+    if buckets := [each for each in storages if each.scheme == "gcs"]:
+        from bkctl.storage.gcs.client import credentials_for_hosts
+
+        environment |= credentials_for_hosts(buckets)
+    return environment
 
 
 def _store(number: int, host: Host, instance: Instance) -> ClusterStore:

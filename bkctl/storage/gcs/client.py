@@ -35,6 +35,9 @@ _CONNECTIONS = 16
 _THROTTLED_FROM = 4096
 _MAX_CREDENTIALS = 1 << 20
 _PAUSES = (1.0, 2.0, 4.0, 8.0)
+_SENT_VARIABLE = "_BKCTL_GCS_CREDENTIALS"
+"""On a host, the coordinator's key files as JSON, by `credentials-file` or "" for the default."""
+_MAX_SENT = 32 << 10  # Linux limits an environment variable to 128 KiB.
 
 # google.auth logs a warning before each error that bkctl reports, which would duplicate it.
 logging.getLogger("google.auth").addHandler(logging.NullHandler())
@@ -83,17 +86,35 @@ def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
     )
 
 
+def credentials_for_hosts(specs: Sequence[StorageSpec]) -> dict[str, str]:
+    """Return the environment variables that give another host the key files for `specs`."""
+    documents = {}
+    for spec in specs:
+        named = spec.option("credentials-file") or ""
+        if path := named or os.environ.get("GOOGLE_APPLICATION_CREDENTIALS"):
+            # An unusable file is reported when this machine opens the storage.
+            with suppress(OSError, ValueError, RecursionError):
+                document = json.loads(read_small(path, _MAX_SENT))
+                # Workload identity federation takes its token from a source on this machine.
+                if isinstance(document, dict) and "credential_source" not in document:
+                    documents[named] = document
+    return {_SENT_VARIABLE: json.dumps(documents)}
+
+
 def _credentials(spec: StorageSpec, endpoint: str) -> Any:
     path = spec.option("credentials-file")
     scopes = _SCOPES if spec.option("retain") is None else _RETAIN_SCOPES
     try:
+        sent = json.loads(os.environ.get(_SENT_VARIABLE, "{}")).get(path or "")
         if path is not None:
-            return _load_credentials_file(path, scopes)
+            if sent and not os.access(path, os.R_OK):
+                return _load_credentials(sent, scopes)
+            return _load_credentials(json.loads(read_small(path, _MAX_CREDENTIALS)), scopes)
         host = urlsplit(endpoint).hostname or ""
         if host != "googleapis.com" and not host.endswith(".googleapis.com"):
             # This is an emulator, which must not receive the real credentials.
             return AnonymousCredentials()  # type: ignore[no-untyped-call]
-        return _default_credentials(scopes)
+        return _load_credentials(sent, scopes) if sent else _default_credentials(scopes)
     except (DefaultCredentialsError, GoogleAuthError, ValueError, RecursionError, OSError) as e:
         # The exception's text quotes paths and, at times, contents.
         if path is not None:
@@ -121,8 +142,7 @@ def _default_credentials(scopes: Sequence[str]) -> Any:
     return google.auth.default(scopes=scopes)[0]
 
 
-def _load_credentials_file(path: str, scopes: Sequence[str]) -> Any:
-    document = json.loads(read_small(path, _MAX_CREDENTIALS))
+def _load_credentials(document: object, scopes: Sequence[str]) -> Any:
     with warnings.catch_warnings():
         # The library warns about untrusted files, which can name the server that receives the
         # secret. The user chose this file.
