@@ -160,19 +160,20 @@ class JsonStream:
             if not self._has_next("]"):
                 return found
 
-    def end(self, beginning: re.Pattern[str]) -> None:
-        """Raise RegionMapError if unexpected text follows the JSON document.
+    def has_next_object(self, beginning: re.Pattern[str]) -> bool:
+        """Return whether another JSON object follows a document; otherwise, the input must end.
 
-        Text on later lines, such as a tool's log output, is allowed unless it looks like more JSON.
-        `beginning` is the pattern that recognizes the start of a second document.
+        Text on later lines, such as a tool's log output, is allowed unless it looks like more JSON,
+        whose start `beginning` recognizes. Raise RegionMapError for any other text.
         """
         before = self._buffer[: self._at]
-        if not self.peek():
-            return
+        if (following := self.peek()) in ("", "{"):
+            return bool(following)
         is_below = "\n" in self._buffer[len(before) : self._at] or before.endswith("\n")
         is_json = self.peek() in "]},:" or beginning.match(self._buffer, self._at)
         if not is_below or is_json:
             raise self._syntax_error("Extra data", self._at)
+        return False
 
     def _has_next(self, closing: str) -> bool:
         """Consume a comma or the closing bracket, and return whether another item follows."""

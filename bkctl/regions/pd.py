@@ -1,6 +1,6 @@
 """Parses and writes Region maps in PD's JSON format: `pd-ctl region` and `/pd/api/v1/regions`.
 
-    {"count": n, "regions": [region…]}       or a bare list, or regions one after the other
+    {"count": n, "regions": [region…]}       one or more of these, a bare list, or bare regions
     region   id · start_key · end_key (hex of the encoded key) · epoch · peers · leader ·
              approximate_size (MiB) · approximate_keys
     epoch    conf_ver · version
@@ -69,7 +69,8 @@ def _read(pieces: Iterable[bytes], source: str) -> list[Region]:
         stream = JsonStream(pieces, source, _ADVICE)
         stream.skip_to(_BEGINNING)
         regions = _regions(stream, source)
-        stream.end(_BEGINNING)
+        while stream.has_next_object(_BEGINNING):  # `pd-ctl region scan` prints one per batch
+            regions += _regions(stream, source)
     return regions
 
 
