@@ -6,6 +6,7 @@
 # If spec.tikv.dataSubDir is set, append it to --db.
 # Also mount any spec.tikv.storageVolumes at TiKV's paths. With TLS, add --ca, --cert and --key.
 # The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+# A job stays Pending while its TiKV pod is gone. To read the volumes then, use rescue.yaml.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -42,6 +43,8 @@ spec:
             # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
+            runAsNonRoot: true
+            seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.11.1
@@ -52,6 +55,9 @@ spec:
               resources:
                 requests: {cpu: "1", memory: 512Mi}
                 limits: {memory: 2Gi}
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: store, mountPath: /var/lib/tikv, readOnly: true}
                 - {name: work, mountPath: /work}
@@ -97,6 +103,8 @@ spec:
             # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
+            runAsNonRoot: true
+            seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.11.1
@@ -107,6 +115,9 @@ spec:
               resources:
                 requests: {cpu: "1", memory: 512Mi}
                 limits: {memory: 2Gi}
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: store, mountPath: /var/lib/tikv, readOnly: true}
                 - {name: work, mountPath: /work}
@@ -152,6 +163,8 @@ spec:
             # A user that may read TiKV's files. TiKV runs as root unless podSecurityContext is set.
             runAsUser: 1000
             runAsGroup: 1000
+            runAsNonRoot: true
+            seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
               image: registry.example.com/bkctl:0.11.1
@@ -162,6 +175,9 @@ spec:
               resources:
                 requests: {cpu: "1", memory: 512Mi}
                 limits: {memory: 2Gi}
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: store, mountPath: /var/lib/tikv, readOnly: true}
                 - {name: work, mountPath: /work}
