@@ -19,7 +19,7 @@ from bkctl.commands.doctor.command_line import (
 )
 from bkctl.commands.doctor.hosts import Hosts
 from bkctl.commands.doctor.settings import with_settings
-from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.config_file import skip_unusable, value_origin
 from bkctl.commands.framework.declare import (
     Jobs,
     Progress,
@@ -118,6 +118,8 @@ def doctor(
     access, hosts = with_defaults(access, ignored), with_defaults(hosts, ignored)
     given = [*(() if "db" in ignored else db or ()), *(() if "more" in ignored else more or ())]
     store_id = None if "store_id" in ignored else store_id
+    if hosts.topology is not None:
+        tls = _usable_tls(ctx, tls)
     cluster = hosts.cluster(
         jobs,
         access.work_dir,
@@ -164,6 +166,18 @@ def doctor(
         raise typer.Exit(_FOUND_DAMAGE)
     if diagnosis.trial.check_errors:
         raise typer.Exit(BkctlError.exit_code)
+
+
+def _usable_tls(ctx: typer.Context, tls: TlsOptions) -> TlsOptions:
+    """Return `tls`, or no TLS options if they are shared settings whose files cannot be used."""
+    try:
+        tls.make()
+    except UsageError as e:
+        for name in tls.__struct_fields__:
+            if getattr(tls, name) is not None:
+                skip_unusable(ctx, name, e)
+        return TlsOptions()
+    return tls
 
 
 def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) -> str | None:

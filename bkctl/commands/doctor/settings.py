@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import typer
 
-from bkctl.commands.framework.config_file import settings_for
+from bkctl.commands.framework.config_file import UNUSABLE, settings_for
 
 _KEPT_BY_ALL = frozenset(
     {
@@ -34,10 +34,11 @@ _KEPT = {
 def with_settings(ctx: typer.Context, arguments: Sequence[str]) -> list[str]:
     """Return the arguments of a command, with those that select and limit its settings."""
     command = arguments[0]
+    kept = _KEPT[command] - ctx.meta.get(UNUSABLE, set())
     ignored = [
         name
         for name in settings_for(ctx, command)
-        if name not in _KEPT[command] and f"--{name}" not in arguments
+        if name not in kept and f"--{name}" not in arguments
     ]
     return [
         *arguments,

@@ -41,6 +41,12 @@ _MAX_NUMBER = 1 << 64
 _QUOTED = re.compile(r'"(?:[^"\\\n]|\\.)*"?|\'[^\'\n]*\'?|#.*')
 _NOT_IN_FILES = {"config", "help", "help-all", "ignore-setting"}
 _IGNORED = "bkctl.ignored_settings"
+_IN_SECTION = "bkctl.section_settings"
+UNUSABLE = "bkctl.unusable_settings"
+"""The key in a context's `meta` for the names of the settings that `skip_unusable` has skipped."""
+_EMERGENCY_COMMANDS = frozenset(
+    {"changes", "doctor", "export", "get", "list", "regions", "restore", "scan", "show", "undo"}
+)
 _HOOKS = {"on_success", "on_failure"}
 # This environment variable is set for hooks, and so for any bkctl that a hook starts.
 _HOOK_VARIABLE = "BKCTL_EXIT_CODE"
@@ -148,6 +154,21 @@ def value_origin(ctx: Any, name: str) -> str:
     return ""
 
 
+def skip_unusable(ctx: Any, name: str, error: UsageError) -> None:
+    """Warn that the command continues without the option `name`, or raise its `error`.
+
+    A setting that all commands share is usually meant for the scheduled jobs. It must not stop a
+    command that a person runs in an emergency, perhaps as another user or on a damaged machine.
+    """
+    origin = value_origin(ctx, name)
+    is_own = (ctx.info_name, name) in ctx.meta.get(_IN_SECTION, ())
+    if not origin or is_own or ctx.info_name not in _EMERGENCY_COMMANDS:
+        raise error
+    setting = name.replace("_", "-")
+    ctx.meta.setdefault(UNUSABLE, set()).add(setting)
+    log.warning("setting_skipped", f"continuing without the setting {setting} {origin}: {error}")
+
+
 def _top_level_config(ctx: typer.Context) -> Path | None:
     given = ctx.parent.params.get("config") if ctx.parent else None
     return given if isinstance(given, Path) else None
@@ -234,6 +255,9 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
     if ctx.info_name != "backup":
         # Top-level hooks apply only to backup. Other commands set hooks in their own section.
         for_all = {name: value for name, value in for_all.items() if name not in _HOOKS}
+    if ctx.info_name == "export" and for_all.get("compression") == "lz4":
+        del for_all["compression"]  # Only SST files have this compression.
+    ctx.meta.setdefault(_IN_SECTION, set()).update((ctx.info_name, name) for name in for_one)
     found = for_all | for_one
     if _HOOK_VARIABLE in os.environ:  # bkctl was started by a hook: avoid endless recursion
         found = {name: value for name, value in found.items() if name not in _HOOKS}

@@ -11,16 +11,21 @@ from typing import Annotated, Any
 
 import typer
 
+from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.help import IS_ALL
 from bkctl.commands.framework.option_groups import OptionGroup, flattened
+from bkctl.errors import UsageError
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal import quiet as held
 
 
 def _use_log_file(ctx: typer.Context, log_file: Path | None) -> Path | None:
     if not ctx.resilient_parsing:
-        log.set_log_file(log_file)
+        try:
+            log.set_log_file(log_file)
+        except UsageError as e:
+            skip_unusable(ctx, "log_file", e)
     return log_file
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.commands.runtime.exit_codes import exit_code_of
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listeners
 from bkctl.process.shortage import os_error_reason
 from bkctl.ui.terminal import log
@@ -41,12 +41,15 @@ class Watchers(Struct, frozen=True):
     - `is_raw`: true for a backup of RawKV data.
     - `makes_backup`: true if the command creates a backup, and so reports a `Report`. Other
       commands report a `CommandOutcome`.
+    - `on_unwritable`: receives the error of an unwritable metrics file. If it returns, the command
+      runs without metrics.
     """
 
     command: str
     hooks: Hooks
     is_raw: bool = False
     makes_backup: bool = True
+    on_unwritable: Callable[[UsageError], None] | None = None
 
 
 class Watch:
@@ -81,7 +84,13 @@ class Watch:
             return
         from bkctl.ui.metrics.metrics_file import check_metrics_file
 
-        check_metrics_file(path)
+        try:
+            check_metrics_file(path)
+        except UsageError as e:
+            if self._watchers.on_unwritable is None:
+                raise
+            self._watchers.on_unwritable(e)
+            return
         if self._watchers.makes_backup:
             from bkctl.ui.metrics.backup_metrics import RunMetrics
 

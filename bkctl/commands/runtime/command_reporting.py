@@ -9,10 +9,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any
 
 import typer
 
+from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.options.hooks import Hooks
 from bkctl.commands.runtime.backup_reporting import Watchers, as_bkctl_error, watched
@@ -73,7 +75,9 @@ def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
     def outcome(error: BaseException | None) -> CommandOutcome:
         return _outcome(command, error, round(time.time() - started_at, 3))
 
-    watchers = Watchers(command, Hooks(**ctx.meta.get(_META, {})), makes_backup=False)
+    hooks = Hooks(**ctx.meta.get(_META, {}))
+    on_unwritable = partial(skip_unusable, ctx, "metrics_file")
+    watchers = Watchers(command, hooks, makes_backup=False, on_unwritable=on_unwritable)
     with watched(watchers, outcome) as watch:
         try:
             yield
