@@ -20,6 +20,7 @@ from msgspec import Struct
 from bkctl.cluster.raft_apply import admin_commands as admin
 from bkctl.cluster.raft_apply.kv import KvStore
 from bkctl.cluster.raft_apply.log_position import (
+    LOST_REMOVAL,
     LogPosition,
     find_log_position,
     initial_apply_state,
@@ -376,6 +377,11 @@ class Applier:
         )
         if replica.applied < merge.commit:
             region_id = replica.region.id
+            if self._log.is_removed(region_id):
+                raise CorruptionError(
+                    f"[region {region_id}] cannot apply a Region merge: {LOST_REMOVAL}; back up "
+                    "another replica"
+                )
             raise CorruptionError(
                 f"[region {region_id}] cannot apply a Region merge: entries up to {merge.commit} "
                 f"are committed, but the Raft log is missing those from {replica.applied + 1} on; "

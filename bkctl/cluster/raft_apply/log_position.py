@@ -19,6 +19,11 @@ LOST_WAL = (
     "the KV store lacks writes that the Raft log has already compacted, so its newest "
     "write-ahead log (WAL) is probably missing or truncated"
 )
+# TiKV also syncs the WAL before it removes the Raft log of a replica that it destroys.
+LOST_REMOVAL = (
+    "the KV store lacks a Region merge or removal that TiKV completed, so its newest "
+    "write-ahead log (WAL) is probably missing or truncated"
+)
 _INCONSISTENT = "the KV store and the Raft log are inconsistent"
 
 
@@ -57,6 +62,7 @@ def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
             raise _inconsistency_error(
                 region_id,
                 f"the Region's raft state doesn't exist, at apply index {replica.applied}",
+                LOST_REMOVAL if log.is_removed(region_id) else _INCONSISTENT,
             )
         initial = RAFT_INIT_LOG_INDEX
         return LogPosition(replica.applied, initial, initial, initial, initial)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from bkctl.cluster.raft_apply.apply import ApplyProgress
-from bkctl.cluster.raft_apply.log_position import LogPosition, find_log_position
+from bkctl.cluster.raft_apply.log_position import LOST_REMOVAL, LogPosition, find_log_position
 from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, Replica
 from bkctl.cluster.raft_log.borrowed import BorrowedLog
 from bkctl.cluster.raft_log.log import RaftLog
@@ -27,10 +27,14 @@ class LogDoubts:
         self._damage, self._complete = salvaged.damage, salvaged.complete
         self._inconsistent: dict[int, str] = {}
         self._outrun: set[int] = set()
+        removed = 0
         for replica in replicas:
             if _is_outrun(salvaged.log, replica):
                 self._outrun.add(replica.region.id)
             if not self.reason(replica.region.id) and _is_behind(salvaged.log, replica):
+                if salvaged.log.is_removed(replica.region.id):
+                    removed = removed or replica.region.id
+                    continue
                 # Raft Engine has one sequence of files, so any Region may have lost entries.
                 self._complete = frozenset()
                 self._damage = self._damage or (
@@ -39,6 +43,10 @@ class LogDoubts:
                     f"{replica.region.id}, which the KV store has applied"
                 )
                 break
+        if removed and not self._damage:
+            # All Regions stay in doubt: a log that was truncated before the replica returned to
+            # this store looks the same.
+            self._damage = f"[region {removed}] {LOST_REMOVAL}"
 
     @property
     def damage(self) -> str:

@@ -53,6 +53,8 @@ class Replay:
         self._keep_others = keep_others
         self._rewritten: _Tables = {}
         self._appended: _Tables = {}
+        self.cleaned: set[int] = set()
+        """The IDs of the Regions whose entire log TiKV has removed at some time."""
         # The batches (items, place) of atomic groups that have started but not ended.
         self._groups: dict[int, list[tuple[list[Item], int]]] = {}
 
@@ -130,6 +132,8 @@ class Replay:
                 elif entry_count:
                     table.append(log_index, entry_count, place, hole_ok=older is None)
             elif key != _GROUP_KEY:
+                if kind == CLEAN:
+                    self.cleaned.add(region_id)
                 _remove(tables, item, rewritten=older is None)
                 if older is not None:
                     _remove(older, item, rewritten=True)

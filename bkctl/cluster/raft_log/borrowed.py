@@ -43,6 +43,9 @@ class BorrowedLog(RaftLog):
     def region_ids(self) -> list[int]:
         return self.own.region_ids()
 
+    def is_removed(self, region_id: int) -> bool:
+        return self.own.is_removed(region_id)
+
     def store_value(self, key: StoreKey) -> bytes | None:
         return self.own.store_value(key)
 

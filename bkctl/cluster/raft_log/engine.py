@@ -11,7 +11,7 @@ has read of those that remain. Rewrite files are only ever deleted, so they are 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from bkctl.cluster.raft_log.append_summary import AppendSummary
@@ -52,6 +52,7 @@ class RaftEngineLog(RaftLog):
         blocks: BatchBlocks,
         notes: Sequence[str],
         applied: Mapping[int, Applied] | None = None,
+        cleaned: Collection[int] = (),
     ) -> None:
         """Create a readable Raft log from the result of scanning Raft Engine's files.
 
@@ -60,9 +61,11 @@ class RaftEngineLog(RaftLog):
         - `blocks`: the reader of those log batches.
         - `notes`: one message for each file that was skipped.
         - `applied`: by Region ID, the term of the entry before those in `tables`.
+        - `cleaned`: the IDs of the Regions whose entire log TiKV has removed at some time.
         """
         self.path, self.notes = path, tuple(notes)
         self._tables, self._blocks, self._applied = tables, blocks, applied or {}
+        self._cleaned = cleaned
 
     def region_ids(self) -> list[int]:
         return sorted(region_id for region_id in self._tables if region_id != _STORE)
@@ -86,6 +89,9 @@ class RaftEngineLog(RaftLog):
     def is_compacted(self, region_id: int, index: int) -> bool:
         table = self._tables.get(region_id)
         return table is not None and table.first <= index < table.compacted
+
+    def is_removed(self, region_id: int) -> bool:
+        return region_id in self._cleaned and region_id not in self._tables
 
     def _stored(self, region_id: int) -> tuple[int, int] | None:
         table = self._tables.get(region_id)
@@ -281,7 +287,7 @@ class PinnedRaftEngine:
                     return None
                 raise
             self._files.close()
-        return RaftEngineLog(self._folders[0], tables, blocks, notes, applied)
+        return RaftEngineLog(self._folders[0], tables, blocks, notes, applied, replay.cleaned)
 
 
 class _AppendScan:

@@ -75,6 +75,10 @@ class RaftLog(ABC):
         """Return whether TiKV has discarded an entry that this log has kept for a rescue."""
         return False
 
+    def is_removed(self, region_id: int) -> bool:
+        """Return whether the log records that TiKV has destroyed the Region's replica."""
+        return False
+
     def first_index(self, region_id: int) -> int | None:
         """Return the index of a Region's first entry, or None if it has no entries."""
         held = self._held(region_id)

@@ -64,6 +64,9 @@ class DictLog:
         state.hard_state.term, state.hard_state.commit = 99, commit
         return state
 
+    def is_removed(self, region_id: int) -> bool:
+        return False
+
     def first_index(self, region_id: int) -> int | None:
         return min(self.regions[region_id][1], default=None)
 

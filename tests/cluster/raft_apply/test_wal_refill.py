@@ -20,7 +20,7 @@ from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.regions.local_state import region_state_key
 from bkctl.store.datadir.store_ident import IDENT_KEY
 from bkctl.store.open_store import SourceOptions
-from tests.cluster.raft_apply.logged import DictLog, Logged, admin, peers, put, region
+from tests.cluster.raft_apply.logged import DictLog, Logged, admin, merging, peers, put, region
 from tests.store.held import in_view
 from tests.support.real_stores import unpack
 
@@ -178,3 +178,24 @@ def test_a_real_store_survives_a_missing_wal_file_or_a_missing_raft_log(tmp_path
     assert found == expected
     assert len(source.damage.uncertain) == len(source.replica_statuses) > 0
     assert all(each.trouble and each.has_data for each in source.replica_statuses)
+
+
+@pytest.mark.parametrize("applied", [5, 7])
+def test_a_merge_that_the_kv_store_has_lost_is_blamed_on_the_wal(applied: int) -> None:
+    store, source = two_regions(), region(2, b"m", b"")
+    store.region(source, applied=applied)
+    store.entries(1, merging(source, 9))
+    store.log.is_removed = lambda region_id: region_id == 2
+    cause = "newest write-ahead log (WAL) is probably missing"
+    assert (cause in doubts_of(store).damage) == (applied > 5)
+    store.apply()
+    assert cause in store.trouble(1)
+    assert cause in store.trouble(2)
+
+
+def test_a_removed_region_does_not_hide_a_truncated_raft_log() -> None:
+    store = Logged(log=FullLog())
+    store.region(region(1, b"", b"m"), applied=9)
+    store.region(region(2, b"m", b""), applied=9)
+    store.log.is_removed = lambda region_id: region_id == 1
+    assert "the Raft log is truncated" in doubts_of(store).damage

@@ -103,3 +103,11 @@ def test_a_log_that_does_not_continue_the_committed_entries_is_not_borrowed(
     own = log_of(salvage, tmp_path / "own", (6, 5, 5))
     log = BorrowedLog(own, [log_of(salvage, tmp_path / "other", run)], {1: 6})
     assert (log.lender(1), log.last_index(1)) == (None, 10)
+
+
+def test_a_region_is_removed_if_nothing_follows_its_clean_command(
+    tmp_path: Path, salvage: Salvage
+) -> None:
+    make_log(tmp_path)[-1].add(Batch().clean(1).clean(2).put(2, b"R", b"")).write()
+    log = salvage(tmp_path, {}).log
+    assert [each for each in (1, 2, 3, 99) if log.is_removed(each)] == [1]
