@@ -70,7 +70,13 @@ def _read(pieces: Iterable[bytes], source: str) -> list[Region]:
         stream.skip_to(_BEGINNING)
         regions = _regions(stream, source)
         while stream.has_next_object(_BEGINNING):  # `pd-ctl region scan` prints one per batch
-            regions += _regions(stream, source)
+            batch, end_key = _regions(stream, source), regions[-1].end_key if regions else b""
+            if not end_key or (batch and b"" < batch[0].end_key <= end_key):
+                raise RegionMapError(
+                    f"{source}: a JSON document does not continue the Regions of the previous "
+                    f"one, so there are several Region maps; {_ADVICE}"
+                )
+            regions += batch
     return regions
 
 

@@ -446,7 +446,10 @@ def test_the_sample_stores_maps_plan_without_gaps(name: str) -> None:
 @pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize("size", [7, 1 << 20])
 def test_the_batches_of_a_region_scan_are_joined(indent: int | None, size: int) -> None:
-    batches = [[{**FULL, "id": each} for each in ids] for ids in ((1, 2, 3), (4, 5), (6,), ())]
+    batches = [
+        [{**FULL, "id": each, "start_key": f"0{each}", "end_key": f"0{each + 1}"} for each in ids]
+        for ids in ((1, 2, 3), (4, 5), (6,), ())
+    ]
     documents = (json.dumps({"count": len(b), "regions": b}, indent=indent) for b in batches)
     text = "\n\n".join(documents).encode()
     pieces = (text[at : at + size] for at in range(0, len(text), size))
