@@ -10,12 +10,14 @@ import sys
 
 from bkctl.process import interrupts
 from bkctl.process.open_files import raise_open_file_limit
+from bkctl.process.surroundings import name_unknown_user
 
 
 def main() -> None:
     """Run the command line and exit with the command's exit code."""
     interrupts.end_at_once()
     raise_open_file_limit()
+    name_unknown_user()
     # NumPy's linear algebra is unused, and starting its threads costs 0.1 s per process.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Arrow's allocator would start a thread, which makes forking workers unsafe.

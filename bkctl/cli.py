@@ -39,6 +39,7 @@ from bkctl.errors import BkctlError
 from bkctl.process import interrupts
 from bkctl.process.files.access import private_files
 from bkctl.process.shortage import SHORTAGE_ERRNOS, describe_failure, shortage_from_error
+from bkctl.process.surroundings import working_directory
 from bkctl.ui.terminal import log, quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 
@@ -346,9 +347,12 @@ def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None
         raise typer.Exit(1) from None
     except OSError as e:
         is_output = not e.filename and e.errno not in SHORTAGE_ERRNOS - {errno.ENOSPC}
-        _log_error(
-            e, f"cannot write the output: {e.strerror or e}" if is_output else describe_failure(e)
+        message = (
+            f"cannot write the output: {e.strerror or e}" if is_output else describe_failure(e)
         )
+        if is_output and e.errno == errno.ENOENT and working_directory() is None:
+            message = "the working directory no longer exists; change to another directory"
+        _log_error(e, message)
         _flush_or_discard_stdout()
         raise typer.Exit(1) from None
     except KeyboardInterrupt as e:

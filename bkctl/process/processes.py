@@ -32,6 +32,7 @@ from bkctl.process.shortage import (
     is_memory_limited,
     shortage_from_error,
 )
+from bkctl.process.surroundings import inherit_working_directory
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
@@ -94,6 +95,7 @@ def start_shielded(
         _lifeline = _lifeline or os.pipe()
     else:
         context = multiprocessing.get_context("spawn")
+        inherit_working_directory()
         # Start the tracker now; if the first process started it, it would unblock the signals.
         resource_tracker.ensure_running()
     run_args = (target, *args)

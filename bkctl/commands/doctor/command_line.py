@@ -18,6 +18,7 @@ from bkctl.commands.backup.options import BackupOptions, Locks
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
+from bkctl.process.surroundings import working_directory
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Rescue
@@ -84,9 +85,12 @@ def export_arguments(options: BackupOptions, to: str) -> list[str]:
 def new_directory(name: str, stores: Sequence[Path]) -> str:
     """Return a path that starts with `name` and does not exist yet.
 
-    It is in the current directory, or next to the store that contains the current directory.
+    It is in the current directory, or next to the store that contains the current directory. If
+    the current directory is not writable, the home directory or /var/tmp takes its place.
     """
-    folder, here = ".", Path.cwd()
+    places = ("." if working_directory() else "", os.path.expanduser("~"))
+    folder = next((each for each in places if os.access(each, os.W_OK | os.X_OK)), "/var/tmp")
+    here = Path(folder).resolve()
     for store in map(Path.resolve, stores):
         data_dir = store.parent if store.name == "db" else store
         if here.is_relative_to(data_dir):

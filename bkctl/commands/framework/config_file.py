@@ -176,7 +176,8 @@ def _top_level_config(ctx: typer.Context) -> Path | None:
 
 def _default_file() -> Path | None:
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return next((path for path in (LOCAL_FILE, Path(home) / USER_FILE) if path.exists()), None)
+    # Unlike Path.exists, this skips a directory that the user may not enter.
+    return next(filter(os.path.exists, (LOCAL_FILE, Path(home) / USER_FILE)), None)
 
 
 def _read(path: Path) -> dict[str, Any]:

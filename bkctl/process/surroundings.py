@@ -1,0 +1,45 @@
+"""Let libraries work for a user without a name, and in an unusable working directory.
+
+Containers run under any UID, and `sudo -u` keeps a directory that the new user cannot enter.
+"""
+
+import os
+import pwd
+import sys
+from typing import Any
+
+
+def name_unknown_user() -> None:
+    """Set LOGNAME and HOME if they are unset and the user database has no entry for the user."""
+    if "LOGNAME" in os.environ and "HOME" in os.environ:
+        return
+    try:
+        pwd.getpwuid(os.getuid())
+    except KeyError:
+        os.environ.setdefault("LOGNAME", os.environ.get("USER") or str(os.getuid()))
+        os.environ.setdefault("HOME", "/")  # as container runtimes do
+
+
+def working_directory() -> str | None:
+    """Return the working directory's path, or None if it was removed or cannot be entered."""
+    try:
+        path = os.getcwd()
+    except OSError:
+        return None
+    return path if os.access(path, os.X_OK) else None
+
+
+def inherit_working_directory() -> None:
+    """Keep spawned processes from entering the working directory by its path, if that would fail.
+
+    They inherit the directory anyway. Changing to another one would redirect relative paths.
+    """
+    if working_directory() is not None:
+        return
+    from multiprocessing import current_process, spawn
+
+    def preparation_data(name: str) -> dict[str, Any]:
+        key = current_process().authkey
+        return {"name": name, "authkey": key, "sys_path": sys.path, "sys_argv": sys.argv}
+
+    spawn.get_preparation_data = preparation_data
