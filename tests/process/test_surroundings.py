@@ -39,7 +39,7 @@ def test_a_rescue_works_in_an_unusable_directory(tmp_path, spoil):
         tidb.create_database("shop")
         tidb.insert(tidb.create_table("shop", "orders")["id"], 1, b"row")
 
-    def run(*arguments):
+    def run(*arguments, error=""):
         here.mkdir(parents=True, exist_ok=True)
         command = [*limited, sys.executable, "-m", "bkctl", *arguments, "--jobs", "2"]
         done = subprocess.run(
@@ -52,11 +52,22 @@ def test_a_rescue_works_in_an_unusable_directory(tmp_path, spoil):
         )
         for folder in filter(os.path.exists, (here.parent, here)):
             folder.chmod(0o700)
-        assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
+        assert (done.returncode, "Traceback" in done.stderr) == (bool(error), False), done.stderr
+        assert error in done.stderr
         return done.stdout
 
     with SshHosts(tmp_path / "home") as hosts:
         hosts.add([db])
         run(*json.loads(run("doctor", "--db", db, "--json"))["arguments"])
         run("restore", "--storage", hosts.home / "rescued", "--to", tmp_path / "restored")
-        run("export", "--topology", "prod", "--ssh-accept-new", "--to", tmp_path / "tables")
+        # The remote workers cannot start without the path of the working directory.
+        error = "working directory no longer exists" if "rmdir" in spoil else ""
+        run(
+            "export",
+            "--topology",
+            "prod",
+            "--ssh-accept-new",
+            "--to",
+            tmp_path / "tables",
+            error=error,
+        )

@@ -64,7 +64,10 @@ def test_the_safe_point_is_read(pd: FakePd) -> None:
         (200, b'{"gc_safe_point": true}'),
     ],
 )
-def test_unexpected_response_is_an_error(pd: FakePd, answer: tuple[int, bytes]) -> None:
+def test_unexpected_response_is_an_error(
+    pd: FakePd, answer: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.tikv.pd_server.ELECTION_SECONDS", 0)
     pd.answer = answer
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*check --pd"):
         fetch_gc_safe_point(f"http://127.0.0.1:{pd.server_port}")
