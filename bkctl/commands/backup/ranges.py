@@ -150,7 +150,7 @@ def ranges(
     opening = access.openings(db if remote is None else remote.paths, api_version=raw.api_number)
     if len(opening) > 1 or remote:
         check_region_map(choice)
-    secured = tls.make()
+    secured = tls.make() if pd else None
     choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
         raise UsageError(

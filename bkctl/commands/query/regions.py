@@ -132,7 +132,7 @@ def regions(
         )
         return
     with _opened(openings[0] if choice == "store" and openings else None) as source:
-        loaded, skipped = load_region_map(choice, source, store_id, pd, tls.make())
+        loaded, skipped = load_region_map(choice, source, store_id, pd, tls.make() if pd else None)
     if is_check:
         _check(loaded, raw, output.json)
     else:

@@ -40,6 +40,8 @@ def test_a_rescue_works_from_the_doctor_to_the_restore():
     for command in (
         found.document["arguments"],
         ["list", "--storage", "rescued"],
+        ["regions", "--db", "store"],
+        ["verify", "--storage", "rescued", "--ignore-setting", "metrics-file,log-file"],
         ["restore", "--storage", "rescued", "--to", "restored"],
         ["export", "--db", "store", "--to", "tables"],
     ):
