@@ -25,8 +25,8 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
-from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.pd import describe_rpc_error
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import DEADLINE_SECONDS, FINAL_CODES, StoreClient

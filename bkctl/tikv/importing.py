@@ -27,9 +27,9 @@ from msgspec import Struct
 from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process import heartbeat
+from bkctl.process.deadline import Deadline, RetryCause
 from bkctl.regions.region import Region
 from bkctl.sst.write.add_properties import FileTail
-from bkctl.tikv.deadline import Deadline, RetryCause
 from bkctl.tikv.pd import StoreInfo, describe_rpc_error
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import Services, StoreClient

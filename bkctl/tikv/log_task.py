@@ -18,8 +18,8 @@ from google.protobuf import empty_pb2, unknown_fields
 from google.protobuf.message import DecodeError
 from msgspec import Struct
 
+from bkctl.regions.pd_server import PdRouteMissingError, ask_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import PdRouteMissingError, ask_pd
 
 _TASKS, _RANGES = b"/tidb/br-stream/info/", b"/tidb/br-stream/ranges/"
 _START_TS = 2

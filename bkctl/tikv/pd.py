@@ -17,11 +17,11 @@ from msgspec import Struct
 from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process.deadline import ELECTION_SECONDS, Deadline, RetryCause
 from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
 from bkctl.security import Tls
 from bkctl.tikv.channels import Channels
-from bkctl.tikv.deadline import ELECTION_SECONDS, Deadline, RetryCause
 from bkctl.tikv.messages import read_region
 
 if TYPE_CHECKING:

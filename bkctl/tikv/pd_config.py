@@ -17,8 +17,8 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.errors import UsageError
+from bkctl.regions.pd_server import PdRouteMissingError, ask_pd, send_to_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import PdRouteMissingError, ask_pd, send_to_pd
 
 _RESOURCE_MANAGER = "/resource-manager/api/v1/config"
 

@@ -9,8 +9,8 @@ from typing import Any
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
-from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.refusals import AnswerTooLargeError
 from bkctl.tikv.tikv import DEADLINE_SECONDS, StoreClient
 

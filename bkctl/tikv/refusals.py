@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from bkctl.codec.proto import errorpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
-from bkctl.tikv.deadline import RetryCause
 
 
 class RegionRefusedError(ClusterError):

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from bkctl.errors import ClusterError, UsageError
+from bkctl.regions.pd_server import PdUnavailableError, ask_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import PdUnavailableError, ask_pd
 
 PAUSE_SECONDS = 300
 

@@ -14,8 +14,8 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.errors import UsageError
+from bkctl.regions.pd_server import ask_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import ask_pd
 
 
 class _Label(Struct):

@@ -16,8 +16,8 @@ from msgspec import Struct
 from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Peer, Region
-from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.messages import context_of, read_region
 from bkctl.tikv.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.tikv.refusals import AnswerTooLargeError, RegionRefusedError, refusal_of

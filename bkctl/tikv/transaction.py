@@ -19,8 +19,8 @@ from bkctl.codec.proto.kvrpcpb_pb2 import KeyError as Refusal
 from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
 from bkctl.tikv.batches import answers_by_region
-from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.locks import LockResolver, check_answer
 from bkctl.tikv.tikv import StoreClient
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import UsageError
+from bkctl.regions.keyspace_names import fetch_keyspace_id
+from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import make_tls
 from bkctl.tikv import schedulers
-from bkctl.tikv.keyspace_names import fetch_keyspace_id
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.safe_point import fetch_gc_safe_point
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import UsageError
+from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import Tls, make_tls
 from bkctl.tikv.pd import PdClient
-from bkctl.tikv.safe_point import fetch_gc_safe_point
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Certificates, Cluster

@@ -117,7 +117,7 @@ def load_region_map(
     if choice == "pd":
         if pd_urls is None:
             raise UsageError("--region-map pd reads the Regions from PD; specify --pd URL")
-        from bkctl.tikv.pd_map import fetch_regions
+        from bkctl.regions.pd_map import fetch_regions
 
         return RegionMap.build(fetch_regions(pd_urls, tls)), []
     if choice != "store":

@@ -178,7 +178,7 @@ def pd_of_topology(
     If the topology's PD does not answer, warn and return no address, so that the stores of a
     cluster that is down can still be read.
     """
-    from bkctl.tikv.safe_point import fetch_gc_safe_point
+    from bkctl.regions.safe_point import fetch_gc_safe_point
 
     topology = cluster.topology
     tls = with_tiup_certificates(topology, tls)

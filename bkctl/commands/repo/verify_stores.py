@@ -85,7 +85,7 @@ def compared_stores(
         pd, tls = pd_of_topology(remote, pd, tls)
         region_map = region_map or "store"
     openings = access.openings(against if remote is None else remote.paths, name="--against")
-    secured = tls.make() if pd else None
+    secured = tls.make()
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     stores = _against(openings, region_map, load, access.allow_minority, safe_point)
@@ -155,7 +155,7 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     """Return the GC safe point from --gc-safe-point or PD, or None if it is unknown."""
     if given is not None or pd is None:
         return given
-    from bkctl.tikv.safe_point import fetch_gc_safe_point
+    from bkctl.regions.safe_point import fetch_gc_safe_point
 
     try:
         return fetch_gc_safe_point(pd, tls)

@@ -24,6 +24,7 @@ from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.fetch.progress import Advance, ScanProgress
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
+from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
@@ -41,7 +42,6 @@ from bkctl.source.gc_hold import GcHold
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
-from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.locks import LockResolver, OpenLock
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.raw_writes import RawChange, write_raw

@@ -124,7 +124,7 @@ def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
 def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
     dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.tikv.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
+    monkeypatch.setattr("bkctl.regions.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
     monkeypatch.setattr("bkctl.tikv.settled_tso.take_settled_tso", lambda *_, **__: None)
     monkeypatch.setattr(tidb_safe_point, "stored_safe_point", lambda _: END_TS + 1)
     fleet = Fleet(dead3, tmp_path / "repository", allow_minority=True, **ACKED)

@@ -41,7 +41,6 @@ def test_a_rescue_works_from_the_doctor_to_the_restore():
         found.document["arguments"],
         ["list", "--storage", "rescued"],
         ["regions", "--db", "store"],
-        ["verify", "--storage", "rescued", "--ignore-setting", "metrics-file,log-file"],
         ["restore", "--storage", "rescued", "--to", "restored"],
         ["export", "--db", "store", "--to", "tables"],
     ):

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.tikv.safe_point import fetch_gc_safe_point
+from bkctl.regions.safe_point import fetch_gc_safe_point
 
 
 class FakePd(ThreadingHTTPServer):
@@ -67,7 +67,7 @@ def test_the_safe_point_is_read(pd: FakePd) -> None:
 def test_unexpected_response_is_an_error(
     pd: FakePd, answer: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.tikv.pd_server.ELECTION_SECONDS", 0)
+    monkeypatch.setattr("bkctl.regions.pd_server.ELECTION_SECONDS", 0)
     pd.answer = answer
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*check --pd"):
         fetch_gc_safe_point(f"http://127.0.0.1:{pd.server_port}")

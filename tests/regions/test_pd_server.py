@@ -8,9 +8,9 @@ import time
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.tikv import pd_server
-from bkctl.tikv.keyspace_names import fetch_keyspace_id
-from bkctl.tikv.safe_point import fetch_gc_safe_point
+from bkctl.regions import pd_server
+from bkctl.regions.keyspace_names import fetch_keyspace_id
+from bkctl.regions.safe_point import fetch_gc_safe_point
 from tests.regions.fake_pd import (
     Behaviour,
     answering,

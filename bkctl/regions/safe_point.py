@@ -10,8 +10,8 @@ before it. Source: PD's `serviceGCSafepointHandler`.
 from __future__ import annotations
 
 from bkctl.errors import UsageError
+from bkctl.regions.pd_server import ask_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import ask_pd
 
 _PATH = "/pd/api/v1/gc/safepoint"
 

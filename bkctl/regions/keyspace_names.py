@@ -12,8 +12,8 @@ import re
 
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID
+from bkctl.regions.pd_server import PdRouteMissingError, ask_pd
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import PdRouteMissingError, ask_pd
 
 _PATH = "/pd/api/v2/keyspaces/"
 _NAME = re.compile(r"[-A-Za-z0-9_]{1,64}")

@@ -11,8 +11,8 @@ import pytest
 
 from bkctl.errors import UsageError
 from bkctl.regions import pd
+from bkctl.regions.pd_map import fetch_regions
 from bkctl.regions.region import Region
-from bkctl.tikv.pd_map import fetch_regions
 from tests.regions.fake_pd import Behaviour, FakePd, answering, fake_pd
 from tests.regions.maps import txn_region
 

@@ -23,8 +23,8 @@ from msgspec import Struct
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process.deadline import ELECTION_SECONDS, Deadline, RetryCause
 from bkctl.security import Tls, tls_problem, try_tls, wrapped_errors
-from bkctl.tikv.deadline import ELECTION_SECONDS, Deadline, RetryCause
 
 if TYPE_CHECKING:
     import urllib3

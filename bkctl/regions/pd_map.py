@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 from bkctl.errors import RegionMapError, UsageError
 from bkctl.regions import pd
+from bkctl.regions.pd_server import ask_pd
 from bkctl.regions.region import Region
 from bkctl.security import Tls
-from bkctl.tikv.pd_server import ask_pd
 
 _PATH = "/pd/api/v1/regions/key"
 _LIMIT = 1024
