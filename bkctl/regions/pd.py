@@ -1,6 +1,6 @@
 """Parses and writes Region maps in PD's JSON format: `pd-ctl region` and `/pd/api/v1/regions`.
 
-    {"count": n, "regions": [region…]}       or a bare list, or regions one after the other
+    {"count": n, "regions": [region…]}       one or more of these, a bare list, or bare regions
     region   id · start_key · end_key (hex of the encoded key) · epoch · peers · leader ·
              approximate_size (MiB) · approximate_keys
     epoch    conf_ver · version
@@ -69,7 +69,14 @@ def _read(pieces: Iterable[bytes], source: str) -> list[Region]:
         stream = JsonStream(pieces, source, _ADVICE)
         stream.skip_to(_BEGINNING)
         regions = _regions(stream, source)
-        stream.end(_BEGINNING)
+        while stream.has_next_object(_BEGINNING):  # `pd-ctl region scan` prints one per batch
+            batch, end_key = _regions(stream, source), regions[-1].end_key if regions else b""
+            if not end_key or (batch and b"" < batch[0].end_key <= end_key):
+                raise RegionMapError(
+                    f"{source}: a JSON document does not continue the Regions of the previous "
+                    f"one, so there are several Region maps; {_ADVICE}"
+                )
+            regions += batch
     return regions
 
 
