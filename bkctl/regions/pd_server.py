@@ -10,14 +10,16 @@ work on a cluster that is down starts at once.
 
 from __future__ import annotations
 
+import os
 import re
 import threading
 import time
 from collections.abc import Callable
 from http import HTTPStatus
 from http.client import HTTPException
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import unquote, urljoin, urlsplit
 
 from msgspec import Struct
 
@@ -239,7 +241,8 @@ def _content(query: _Request, end: float) -> bytes:
         scheme = urlsplit(url).scheme
         if scheme not in ("http", "https"):
             raise ValueError("the address is not a URL like http://10.0.0.1:2379")
-        context = (query.tls or Tls()).context() if scheme == "https" else None
+        context = (query.tls or _default_tls()).context() if scheme == "https" else None
+        login = unquote(urlsplit(url).netloc.rpartition("@")[0])
         left = max(0.1, end - time.monotonic())
         with (
             urllib3.PoolManager(ssl_context=context) as pool,
@@ -247,6 +250,7 @@ def _content(query: _Request, end: float) -> bytes:
                 query.method,
                 url,
                 body=query.content,
+                headers=urllib3.make_headers(basic_auth=login or None),
                 timeout=urllib3.Timeout(connect=min(left, _CONNECT_SECONDS), read=left),
                 retries=False,
                 redirect=False,  # urllib3 would read the entire body of a redirect
@@ -261,6 +265,11 @@ def _content(query: _Request, end: float) -> bytes:
                 raise _StatusError(answer.status, content)
             return content
     raise ValueError(f"PD redirected the request more than {_MAX_REDIRECTS} times")
+
+
+def _default_tls() -> Tls:
+    bundle = os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE") or ""
+    return Tls(ca=Path(bundle) if os.path.isfile(bundle) else None)
 
 
 def _read(answer: urllib3.BaseHTTPResponse, end: float) -> bytes:

@@ -24,7 +24,6 @@ OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # O_NONBLOCK: opening a named pipe must not wait for its other end.
 OPEN_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-# rclone mount without a cache does not read from a file that is open for writing.
 _NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EPERM})
 _MARKER_POLL_SECONDS = 0.05
 _STALE_MARKER_SECONDS = 60.0
@@ -197,11 +196,18 @@ def _locked_file(folder: int, name: str) -> Iterator[int]:
     If the file is replaced while the caller waits, the new file is locked instead. Raises
     FileNotFoundError if the file does not exist.
     """
+    # NFS locks only files that are open for writing, whereas rclone mount cannot read from these.
+    mode = os.O_RDONLY
     while True:
-        # Network file systems lock only files that are open for writing.
-        fd = os.open(name, os.O_RDWR | OPEN_FILE, dir_fd=folder)
+        fd = os.open(name, mode | OPEN_FILE, dir_fd=folder)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX)
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX)
+            except OSError:
+                if mode == os.O_RDWR:
+                    raise
+                mode = os.O_RDWR
+                continue
             named = os.stat(name, dir_fd=folder, follow_symlinks=False)
             if os.path.samestat(os.fstat(fd), named):
                 yield fd

@@ -1,5 +1,5 @@
 #!/bin/sh
-# For cron, systemd and Kubernetes: run `bkctl-nightly.sh` every night and `bkctl-nightly.sh verify` weekly.
+# For cron, systemd and Kubernetes: run `bkctl-nightly.sh` every night, with `verify` weekly, and with `verify-all` monthly.
 #
 # Set the store, Region map and storage in the file that BKCTL_CONFIG names, or in BKCTL_* variables.
 # The exit code is that of the first command that fails; 6 means that another run has locked the repository.
@@ -33,8 +33,11 @@ backup)
 verify)
     bkctl verify --level deep --warnings-only
     ;;
+verify-all)
+    bkctl verify --all --warnings-only
+    ;;
 *)
-    echo "usage: $0 [backup|verify]" >&2
+    echo "usage: $0 [backup|verify|verify-all]" >&2
     exit 2
     ;;
 esac

@@ -71,7 +71,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.11.1
+              image: registry.example.com/bkctl:0.12.0
               command: ["/usr/local/bin/bkctl-nightly.sh"]
               env:
                 - name: BKCTL_CONFIG
@@ -119,7 +119,7 @@ spec:
               emptyDir:
                 sizeLimit: 20Gi
             - name: metrics
-              # The textfile directory of this node's node_exporter. The user above needs write access.
-              hostPath:
-                path: /var/lib/prometheus/node-exporter
-                type: Directory
+              # A volume that node_exporter's textfile collector reads. The user above needs write access.
+              # The Pod Security level "restricted" allows no hostPath.
+              persistentVolumeClaim:
+                claimName: bkctl-metrics

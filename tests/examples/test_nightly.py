@@ -27,7 +27,9 @@ from tests.support.oracles import ROOT
 NIGHTLY = ROOT / "examples" / "nightly"
 SCRIPT = NIGHTLY / "bkctl-nightly.sh"
 NAMES = {f"bkctl_backup_{family.name}" for family in FAMILIES} | {
-    f"bkctl_{command}_{family.name}" for command in ("verify", "prune") for family in TASK_FAMILIES
+    f"bkctl_{command}_{family.name}"
+    for command in ("verify", "prune", "status")
+    for family in TASK_FAMILIES
 }
 NAMES |= {f"bkctl_{command}_{FINDINGS.name}" for command in ("verify", "doctor")}
 
@@ -109,7 +111,7 @@ def test_the_script_runs_its_nightly_and_weekly_tasks(host: dict[str, str], tmp_
     done = run("/bin/sh", SCRIPT, "verify", env=host)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     logged = (tmp_path / "log").read_text()
-    assert [logged.count(f'"event": "{name}"') for name in ("published", "verified")] == [2, 1]
+    assert [logged.count(f'"event": "{name}"') for name in ("published", "verified")] == [2, 2]
 
 
 @pytest.mark.thorough
@@ -145,8 +147,9 @@ def test_a_failed_nightly_backup_is_logged_and_skips_pruning(
 
 
 def test_every_scheduled_command_prints_only_warnings() -> None:
-    files = [SCRIPT, *(ROOT / "examples" / "fleet").iterdir(), ROOT / "docs" / "tutorial.md"]
-    pattern = r"^(?: +bkctl |\d+ \d+ \* .*bkctl | +command: \[bkctl,).*"
+    fleet = (each for each in (ROOT / "examples" / "fleet").iterdir() if each.stem != "rescue")
+    files = [SCRIPT, *fleet, ROOT / "docs" / "tutorial.md", ROOT / "docs" / "check.md"]
+    pattern = r"^(?: +(?:bkctl|run) \w|\d+ \d+ \* .*bkctl | +command: \[bkctl,).*"
     for file in files:
         commands = re.findall(pattern, file.read_text(), re.M)
         assert commands, file
@@ -165,7 +168,7 @@ def test_the_crontab_has_a_time_a_user_and_our_script() -> None:
         for line in (NIGHTLY / "crontab").read_text().splitlines()
         if line and not line.startswith("#") and "=" not in line.split()[0]
     ]
-    assert len(entries) == 2
+    assert len(entries) == 3
     for entry in entries:
         *times, user, command = entry.split(None, 6)
         assert len(times) == 5

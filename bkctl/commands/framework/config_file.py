@@ -26,6 +26,7 @@ import typer
 
 from bkctl.codec import toml_text
 from bkctl.codec.saved_text import decode_text
+from bkctl.commands.parsing.paths import expand_path
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
@@ -46,6 +47,10 @@ UNUSABLE = "bkctl.unusable_settings"
 """The key in a context's `meta` for the names of the settings that `skip_unusable` has skipped."""
 _EMERGENCY_COMMANDS = frozenset(
     {"changes", "doctor", "export", "get", "list", "regions", "restore", "scan", "show", "undo"}
+)
+# These paths are on this machine, also with --topology.
+_LOCAL_PATHS = frozenset(
+    {"ca", "cert", "crypter_key_file", "html", "key", "log_file", "metrics_file", "to"}
 )
 _HOOKS = {"on_success", "on_failure"}
 # This environment variable is set for hooks, and so for any bkctl that a hook starts.
@@ -260,6 +265,9 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
         del for_all["compression"]  # Only SST files have this compression.
     ctx.meta.setdefault(_IN_SECTION, set()).update((ctx.info_name, name) for name in for_one)
     found = for_all | for_one
+    for name in _LOCAL_PATHS & found.keys():
+        if found[name].startswith(("~", "$")) and not os.path.exists(found[name]):
+            found[name] = expand_path(found[name])
     if _HOOK_VARIABLE in os.environ:  # bkctl was started by a hook: avoid endless recursion
         found = {name: value for name, value in found.items() if name not in _HOOKS}
     return found

@@ -374,7 +374,7 @@ class _Run:
     ) -> Verification:
         """Say so if some base backups of `backup` are not among those that this run has `read`."""
         unread = [each for each in chains.ancestry(backup) if each.name not in read]
-        if not unread:
+        if not unread or (found.differences is not None and not found.differences.alone):
             return found
         for each in unread:
             if each.is_complete and each.damage:

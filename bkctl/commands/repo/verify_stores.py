@@ -85,7 +85,7 @@ def compared_stores(
         pd, tls = pd_of_topology(remote, pd, tls)
         region_map = region_map or "store"
     openings = access.openings(against if remote is None else remote.paths, name="--against")
-    secured = tls.make()
+    secured = tls.make() if pd else None
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     stores = _against(openings, region_map, load, access.allow_minority, safe_point)

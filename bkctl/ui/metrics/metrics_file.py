@@ -6,6 +6,7 @@ other content, the counters restart from zero, which Prometheus treats as a proc
 
 from __future__ import annotations
 
+import errno
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -38,6 +39,8 @@ def check_metrics_file(path: Path) -> None:
     try:
         check_replaceable(path)
     except OSError as e:
+        if e.errno in (errno.ENOSPC, errno.EDQUOT):
+            return  # This run may be the prune. If the disk stays full, the final write warns.
         raise UsageError(
             f"--metrics-file {path}: cannot be written ({os_error_reason(e)}); specify a file in "
             "an existing, writable directory"

@@ -15,6 +15,7 @@ time added to text lines:
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import sys
@@ -68,6 +69,9 @@ def set_log_file(path: Path | None) -> None:
         _CurrentLog.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     except (OSError, ValueError) as e:
         reason = getattr(e, "strerror", None) or e
+        if getattr(e, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):  # This run may be the prune.
+            warning("log_file", f"--log-file {path} cannot be written: {reason}; free disk space")
+            return
         raise UsageError(
             f"--log-file {path} cannot be written: {reason}; specify a file in an existing, "
             "writable directory"

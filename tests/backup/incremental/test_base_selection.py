@@ -105,13 +105,16 @@ def test_backup_with_a_future_end_ts_is_not_a_base(store: Path, tmp_path: Path) 
     assert follow(store, tmp_path / "r", parse_timestamp("now")).base == second.name
 
 
-def test_another_range_or_cluster_is_refused(store: Path, tmp_path: Path) -> None:
+def test_another_range_is_refused_and_another_cluster_starts_a_chain(
+    store: Path, tmp_path: Path
+) -> None:
     follow(store, tmp_path / "r", day(3))
     with pytest.raises(UsageError, match="is limited to the entire key range, and this one to"):
         follow(store, tmp_path / "r", day(4), start_key=b"key 3")
     other = make_store(tmp_path / "other", 2, cluster_id=7)
-    with pytest.raises(UsageError, match=r"is of store 1 .* and this is store 2 of cluster 7"):
-        follow(other, tmp_path / "r", day(4))
+    first = follow(other, tmp_path / "r", day(4))
+    assert (first.start_ts, first.note) == (0, "a full backup, because the cluster is new")
+    assert follow(other, tmp_path / "r", day(5)).base == first.name
 
 
 def test_rawkv_backup_is_not_a_base_for_transactional_data(store: Path, tmp_path: Path) -> None:

@@ -211,7 +211,7 @@ def test_a_killed_merge_never_looks_complete(week: Path, duration: float) -> Non
     for left in week.glob(".bkctl*"):
         os.utime(left, (0, 0))
     assert bkctl("prune", "--keep-last", 50, "--storage", week).code == 0
-    assert not list(week.rglob(".bkctl*"))
+    assert list(week.rglob(".bkctl*")) == [week / ".bkctl-checks"]
     assert listed_as_complete(week) == names
 
 

@@ -162,4 +162,6 @@ def test_listed_backups_stay_valid_after_random_kills(repository: Path, tmp_path
         assert verified.code == 0, (number, verified.stderr)
         ended = prune(killed, "--keep-last", 1)
         assert ended.code == 0, ended.stderr
+        if not (undisturbed / ".bkctl-checks").exists():
+            bkctl("verify", "--storage", undisturbed, "--jobs", 1)
         assert names(killed) == names(undisturbed), number

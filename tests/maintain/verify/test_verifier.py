@@ -142,13 +142,15 @@ def test_the_listener_is_notified_of_every_file_pair_and_its_corruption(reposito
     assert message.startswith(damaged.name)
 
 
-def test_the_newest_is_the_one_completed_last(sample_store: SampleStore, repository: Path) -> None:
+def test_the_newest_is_the_one_that_a_restore_takes(
+    sample_store: SampleStore, repository: Path
+) -> None:
     backup(sample_store.path, repository, end_ts=MID_TS, name="a")
     os.utime(repository / "b" / "backupmeta", (1, 1))
     (repository / "unfinished").mkdir()
     (repository / "unfinished" / "backup.lock").write_bytes(b"{}")
     with Verifier(parse_storage(str(repository)), Level.SIZE, 1) as verifier:
-        assert verifier.newest() == "a"
+        assert verifier.newest() == ["b"]
         assert verifier.all_names() == ["a", "b"]
 
 

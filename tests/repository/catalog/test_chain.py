@@ -201,9 +201,15 @@ def test_a_store_id_selects_the_latest_backup_of_that_store() -> None:
 
 
 def test_a_store_id_shared_by_clusters_requires_a_backup_name() -> None:
-    repository = catalog(FULL, backup("other", 0, 20, cluster_id=8))
+    repository = catalog(FULL, backup("other", 0, 20, cluster_id=8), backup("later", 0, 30))
     with pytest.raises(UsageError, match="choose one by its name"):
         repository.resolve(store_id=1)
+
+
+def test_latest_follows_a_replaced_cluster_with_a_warning() -> None:
+    repository = catalog(FULL, successor := backup("other", 0, 20, cluster_id=8))
+    assert repository.resolve() == [successor]
+    assert f"specify {FULL.name}" in repository.choice_warnings(successor)[0]
 
 
 def test_the_catalog_of_one_store_includes_all_base_backups() -> None:
