@@ -44,6 +44,9 @@ class RaftSource(Source):
         Besides the errors that the base class raises, raise SourceError if the Raft log is missing,
         and CorruptionError if the log is corrupt or belongs to another store.
         """
+        if options.prover is not None:
+            given = options
+            options = options.prover.prepare(given, lambda f: f(given, is_cancelled), is_cancelled)
         self._raft = RaftReplayer(options, is_led=is_led, is_cancelled=is_cancelled)
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
         self.is_log_ignored = options.raft_log is RaftLogMode.IGNORE

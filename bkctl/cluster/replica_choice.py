@@ -13,15 +13,20 @@ store has not created yet has no log, and counts as available. The source of a m
 writes, but the target does after the merge, so the source is used only if the target's log shows
 that the merge has not happened. Source: the Raft paper, 5.4; TiKV's components/snap_recovery, which
 does the same.
+
+A replica that the running cluster has proved to be current needs no quorum. A store whose Raft log
+was not read counts toward none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.cluster.raft_apply.proved import ProvedKeys
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 
 
@@ -52,6 +57,8 @@ class Choice(Struct, frozen=True):
     - `lacking`: a message that names the missing voters, or "" if there is a Raft quorum.
     - `unfit`: the reason why the selected replica cannot be read, or "" if it can.
     - `is_troubled`: whether that reason is an error in applying the Raft log.
+    - `proved`: the positions of the stores whose replicas the running cluster has proved to be
+      current. Any of them can be read, and no log is `decided` then.
     """
 
     region_id: int
@@ -61,6 +68,7 @@ class Choice(Struct, frozen=True):
     lacking: str
     unfit: str
     is_troubled: bool = False
+    proved: tuple[int, ...] = ()
 
     @property
     def has_majority(self) -> bool:
@@ -74,6 +82,8 @@ class Choice(Struct, frozen=True):
         """A short explanation of why this replica was selected."""
         if self.best is None:
             return "no voter's Raft log is available"
+        if self.proved:
+            return "proved current by the cluster"
         term, index = self.best.log
         voters = len(self.config.voters)
         if voters == 1:
@@ -95,7 +105,12 @@ def choose(
     `surveys` has one list per store, in the order of `store_ids`, with the status of each replica
     on that store.
     """
-    numbers = {store_id: number for number, store_id in enumerate(store_ids)}
+    numbers = {store_id: n for n, store_id in enumerate(store_ids) if not is_by_proof(surveys[n])}
+
+    @cache
+    def proved_keys() -> ProvedKeys:
+        return ProvedKeys(each for survey in surveys for each in survey if each.is_proved)
+
     regions: dict[int, list[ReplicaCandidate]] = {}
     for number, survey in enumerate(surveys):
         for replica_status in survey:
@@ -110,6 +125,15 @@ def choose(
         config = max(known, key=_newness).replica_status
         if config.is_merged:
             continue
+        if len(numbers) < len(surveys):
+            if proved := _proved_replicas(known, config, proved_keys):
+                best, stores = proved[0], tuple(each.number for each in proved)
+                found[region_id] = Choice(
+                    region_id, best.replica_status, best, (), "", "", proved=stores
+                )
+                continue
+            if proved_keys().supersede(config):
+                continue
         choice = _choose(region_id, config, replicas, numbers)
         if choice.best is None and allow_minority:
             choice = _without_voters(choice, replicas)
@@ -117,6 +141,27 @@ def choose(
     if not allow_minority:
         _reject_possibly_merged(found, regions)
     return found
+
+
+def is_by_proof(statuses: Sequence[ReplicaStatus]) -> bool:
+    """Return whether these replicas' store was read with a proof instead of its Raft log."""
+    return bool(statuses) and statuses[0].is_proved is not None
+
+
+def _proved_replicas(
+    replicas: Sequence[ReplicaCandidate], config: ReplicaStatus, keys: Callable[[], ProvedKeys]
+) -> list[ReplicaCandidate]:
+    """Return the current replicas of one Region that have the highest epoch version."""
+    proved = [each for each in replicas if each.replica_status.is_proved]
+    if newest := [each for each in proved if each.replica_status.version == config.version]:
+        return newest
+    # A split or merge has happened between the stores' snapshots.
+    for each in replicas:
+        status = each.replica_status
+        if status.has_data and not (status.is_proved or status.trouble) and keys().precede(status):
+            proved.append(each)
+    version = max((each.replica_status.version for each in proved), default=0)
+    return [each for each in proved if each.replica_status.version == version]
 
 
 def _reject_possibly_merged(
@@ -160,6 +205,7 @@ def _merge_uncertainty(
     best = choice.best
     if (
         best is None
+        or choice.proved
         or best.replica_status.state != "merging"
         or best.replica_status.merge_target is None
     ):

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-from bkctl.cluster.replica_choice import Choice, choose
+from bkctl.cluster.replica_choice import Choice, choose, is_by_proof
 from bkctl.errors import UsageError
 from bkctl.store.datadir.store_ident import StoreIdent
 
@@ -114,6 +114,8 @@ class Election:
         """Select replicas and apply their logs; `found` is updated with each store's statuses."""
         ids, is_first = [ident.store_id for ident in idents], True
         choices = choose(found, ids, allow_minority=self._allow_minority)
+        if all(map(is_by_proof, found)):
+            return choices
         while self._decide(choices) or is_first:
             found[:], is_first = self._each(self._apply, range(len(ids))), False
             choices = choose(found, ids, allow_minority=self._allow_minority)

@@ -29,7 +29,7 @@ def spread_over_stores(
     def spread(choice: Choice) -> Choice:
         identical = [
             ReplicaCandidate(number, status)
-            for number in choice.decided
+            for number in choice.proved or choice.decided
             if is_identical(choice, number, status := by_region[number][choice.region_id])
         ]
 
@@ -45,6 +45,8 @@ def spread_over_stores(
 
 def is_identical(choice: Choice, number: int, status: ReplicaStatus) -> bool:
     """Return whether the replica on the store at index `number` can replace the selected one."""
+    if choice.proved:
+        return number in choice.proved
     best = choice.best
     return (
         best is not None

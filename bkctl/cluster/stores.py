@@ -20,7 +20,7 @@ from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.cluster.replayed_store import RaftSource
-from bkctl.cluster.replica_choice import Choice
+from bkctl.cluster.replica_choice import Choice, is_by_proof
 from bkctl.cluster.replica_selection import ATTEMPTS, Candidate, Election
 from bkctl.errors import DamagedStoreError, SourceError, UsageError
 from bkctl.process.threads import Threads
@@ -100,6 +100,16 @@ class Stores:
             if source.is_live
             for replica_status in source.replica_statuses
         )
+
+    @property
+    def needs_raft_logs(self) -> bool:
+        """Whether Raft logs were left unread, and the proofs do not make up for them."""
+        if not any(is_by_proof(source.replica_statuses) for source in self.sources):
+            return False
+        if (regions := self.regions) is None:
+            return any(each.has_data and not each.is_proved for each in self.replica_statuses)
+        is_unsure = regions.refused or regions.minority or regions.skipped
+        return bool(is_unsure or regions.region_map.gaps(b"", b""))
 
     @property
     def path(self) -> Path:

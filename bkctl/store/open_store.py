@@ -9,6 +9,7 @@ import contextlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -45,6 +46,9 @@ from bkctl.store.snapshot.probe_process import (
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.space_guard import Needs, Release, sparing_volume
 from bkctl.store.snapshot.wal_replay import flush_logs
+
+if TYPE_CHECKING:
+    from bkctl.store.datadir.owner import Proof
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
 # anything is read. Replay runs in a subprocess, as RocksDB may crash on a corrupt WAL.
@@ -110,6 +114,25 @@ def _ignore_warning(message: str) -> None:
     """Discard a warning."""
 
 
+OnHost = Callable[[Callable[["SourceOptions", Callable[[], bool]], Any]], Any]
+"""Calls a function on a store's machine, with the store's options and a check for cancellation."""
+
+
+class Prover(Protocol):
+    """Asks a running cluster to prove that a store's replicas are current.
+
+    `notes` say which stores were flushed, and why others have no proof.
+    """
+
+    may_flush: bool
+    notes: list[str]
+
+    def prepare(
+        self, options: SourceOptions, on_host: OnHost, is_cancelled: Callable[[], bool]
+    ) -> SourceOptions:
+        """Return the options for a snapshot that is taken next, with a new `proof` or none."""
+
+
 class SourceOptions(Struct, frozen=True):
     """Options for opening a TiKV store.
 
@@ -133,6 +156,7 @@ class SourceOptions(Struct, frozen=True):
     - `borrows`: whether lagging replicas take their missing Raft entries from the other stores, as
       they always do with `salvages`.
     - `jobs`: how many processes may read the WAL of a stopped store.
+    - `prover`: supplies the `proof` before each snapshot, with which the Raft log is not read.
     """
 
     path: Path
@@ -151,6 +175,14 @@ class SourceOptions(Struct, frozen=True):
     rebuilds: bool = False
     borrows: bool = False
     jobs: int = 1
+    prover: Prover | None = None
+    proof: Proof | None = None
+
+    @property
+    def can_use_proof(self) -> bool:
+        """Whether nothing but the acknowledged writes is wanted from the Raft log."""
+        is_rescue = self.salvages or self.borrows or self.point_in_time
+        return self.raft_log is RaftLogMode.COMMITTED and not is_rescue
 
 
 class Source:

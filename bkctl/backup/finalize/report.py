@@ -33,6 +33,7 @@ from bkctl.source.model.key_coverage import without
 from bkctl.source.model.range_progress import find_containing_range, span_of
 from bkctl.source.plan.absent_stores import absent_store_notes, describe_stopped_stores
 from bkctl.source.plan.recovery_point import has_last_writes, with_recovery_points
+from bkctl.source.prover import proof_notes
 from bkctl.source.scan.outcome import failures_to_errors, outcome_of, refusal_outcome
 from bkctl.store.open_store import Source
 
@@ -87,6 +88,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         replicas=read.replicas,
         notes=(
             *outcome.notes,
+            *proof_notes(job.stores.sources, job.request.source.prover),
             *(() if job.request.replicas is None else job.request.replicas.notes),
         ),
         minority=outcome.minority,

@@ -55,7 +55,7 @@ class TimestampEligibility(Struct, frozen=True):
     """The keys whose changes an incremental backup can find by commit timestamp alone.
 
     `keys` are raw user keys. `reason` explains why the other keys must be compared with the base
-    backup.
+    backup. It is empty if that is the normal method for these stores.
     """
 
     keys: KeySet
@@ -77,9 +77,7 @@ def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> Ti
     base_lineage = lineage_by_store.get(source.ident.store_id)
     is_several = len(stores.sources) > 1 or stores.ident != source.ident
     if is_several or not isinstance(source, Source) or base_lineage is None:
-        return TimestampEligibility(
-            NO_KEYS, gc_risk or "it is unknown what was written to the stores since the base backup"
-        )
+        return TimestampEligibility(NO_KEYS, gc_risk)
     if gc_risk and source.moves_since(base_lineage) is None:
         return TimestampEligibility(NO_KEYS, gc_risk)  # files may have been added and removed since
     backdated = _find_backdated_keys(source, base_lineage, base.start_ts)

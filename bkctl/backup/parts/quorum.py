@@ -90,7 +90,8 @@ class Quorum(Struct, frozen=True, dict=True):
         choice = self.choices[region_id]
         if self.is_dead or choice.best is None or not choice.has_majority:
             return False
-        return choice.best.replica_status.state != "merging" or not self.behind
+        is_merging = choice.best.replica_status.state == "merging"
+        return bool(choice.proved) or not (is_merging and self.behind)
 
     def accepts(self, record: FinishedRange, region_id: int) -> bool:
         """Return whether a checkpoint was read from the replica that is selected now.

@@ -349,7 +349,12 @@ def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) 
         if other.peer_on(state.store_id) != replica_status.peer_on(state.store_id):
             continue
         copy_problem = replica_status.trouble
-        if not copy_problem and _end(replica_status) < _end(other):
+        # A store with a proof is the running store itself.
+        if (
+            not copy_problem
+            and replica_status.is_proved is None
+            and _end(replica_status) < _end(other)
+        ):
             copy_problem = (
                 "its Raft log of region {} ends at term {}, index {}, and not at term {}, index "
                 "{} as recorded before"

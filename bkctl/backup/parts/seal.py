@@ -34,6 +34,7 @@ from bkctl.backup.parts.remedies import run_again, run_first
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.parts.table_keys import META_KEYS
+from bkctl.cluster.replica_choice import is_by_proof
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
@@ -52,6 +53,7 @@ from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to,
 from bkctl.source.plan.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.source.plan.build_plan import Regions, plan_regions
 from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.prover import describe_proved
 from bkctl.source.scan.outcome import uncovered_to_errors
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
@@ -403,6 +405,9 @@ class _Sealing:
             parts=gathered.notes,
             held_back_bytes=sum(each.held_back_bytes for each in part_reports if each is not None),
             notes=(
+                *describe_proved(
+                    each.store_id for each in quorum.states if is_by_proof(each.replica_statuses)
+                ),
                 *describe_incremental(plan, base),
                 *describe_absent_stores(quorum.choices, [each.store_id for each in quorum.states]),
             ),

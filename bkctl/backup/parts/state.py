@@ -15,6 +15,9 @@ is the SHA-256 of the backup's settings. Keys are encoded keys in hexadecimal. `
 numbers. `decided` is the conf_ver of the peers that showed the entire log to be committed
 (`bkctl.cluster.replica_selection`), or null.
 
+In format 2, the Raft log was not read, and each Region has `is_proved`. Earlier releases refuse it,
+as they would count the store toward a quorum.
+
 The file is untrusted input: its size is limited, and every field is validated.
 """
 
@@ -28,6 +31,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, field, structs
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replica_choice import is_by_proof
 from bkctl.codec.json_struct import Count, FieldError, convert, read_struct
 from bkctl.errors import CorruptionError
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
@@ -36,7 +40,7 @@ from bkctl.storage.stored import StoredObject
 from bkctl.store.datadir.store_ident import API_NAMES, StoreIdent
 
 MAX_STATE_BYTES = 1 << 30
-_FORMAT = 1
+_FORMAT, _FORMAT_BY_PROOF = 1, 2
 _DIGEST_SIZE = 65
 _MAX_TEXT = 4096
 _MAX_KEY = 32 << 10
@@ -113,7 +117,7 @@ class PartState(Struct, frozen=True):
     def encode(self) -> bytes:
         """Return the content of the state file: a SHA-256 line followed by JSON."""
         document = {
-            "format": _FORMAT,
+            "format": _FORMAT_BY_PROOF if is_by_proof(self.replica_statuses) else _FORMAT,
             "store_id": self.ident.store_id,
             "cluster_id": self.ident.cluster_id,
             "api_version": self.ident.api_version,
@@ -196,7 +200,7 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         )
     body = stored.part(_DIGEST_SIZE, stored.size)
     document = read_struct(body, _StateDocument, where, stored.size, shape=_parse_peer_fields)
-    if document.format != _FORMAT:
+    if document.format not in (_FORMAT, _FORMAT_BY_PROOF):
         raise CorruptionError(
             f"{where}: unknown state file format {document.format}; use a newer bkctl, because "
             "this version cannot read the file that bkctl backup --part wrote for the store"
@@ -247,6 +251,7 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
         if replica_status.merge_target
         else "",
         "decided": decided.get(replica_status.region_id),
+        **({} if replica_status.is_proved is None else {"is_proved": replica_status.is_proved}),
     }
 
 

@@ -17,6 +17,8 @@ ApplyLog. Those in parentheses are used only for a rescue or a comparison of rep
                ReadLog then follows again
     ApplyLog   apply the Raft log as far as requested, and return the statuses
     Finish     flush all changes to SST files
+
+If the cluster has proved the replicas to be current, there are only ReadRecords and Finish.
 """
 
 from __future__ import annotations
@@ -47,6 +49,7 @@ from bkctl.cluster.raft_apply.requests import (
     PinLog,
     ReadAhead,
     ReadLog,
+    ReadRecords,
     RenewPin,
     TellDamage,
     TellEnds,
@@ -82,7 +85,7 @@ _COPY_BYTES = 64 << 20
 
 _Preparation = PinLog | RenewPin | ReadAhead | LoseLog | NoteGap
 _Loan = TellEnds | LendEntries | BorrowEntries
-_Request = _Preparation | _Loan | NeedsLog | ReadLog | TellDamage | ApplyLog | Finish
+_Request = _Preparation | _Loan | NeedsLog | ReadRecords | ReadLog | TellDamage | ApplyLog | Finish
 
 
 class _PinnedLog(Struct, frozen=True):
@@ -122,6 +125,11 @@ class Applying:
         elif isinstance(request, NeedsLog):
             applied = Replicas(self._open(request.read), 0).applied
             yield max(applied.values(), default=0) > RAFT_INIT_LOG_INDEX
+        elif isinstance(request, ReadRecords):
+            self._at_rest = _open_keys(request.at_rest)
+            kv = self._open(request.read)
+            yield (ident := _ident(kv, request.read))
+            yield from _in_batches(map(ApplyProgress, Replicas(kv, ident.store_id).at_first()))
         elif isinstance(request, ReadLog):
             assert self._pinned is not None
             if self._reading_ahead is not None:

@@ -23,6 +23,7 @@ from bkctl.cluster.raft_apply.requests import (
     PinLog,
     ReadAhead,
     ReadLog,
+    ReadRecords,
     RenewPin,
     TellDamage,
     TellEnds,
@@ -33,6 +34,7 @@ from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.open_and_link import lock_holder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import Replayer, SourceOptions
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.apply_process import Applying
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.raft_log.excerpt import Excerpt, LogEnd
+    from bkctl.store.datadir.owner import Proof
     from bkctl.store.encryption.dictionary import AtRestPlace
 
 
@@ -77,6 +80,8 @@ class RaftReplayer(Replayer):
         self._gap: WalGap | None = None
         self._may_be_lost = False
         self._log_damage = ""
+        self._proof = options.proof
+        self._proved_ident: StoreIdent | None = None
         self.is_led = is_led
         self.folder = Path()
         self.place: EnginePlace | RocksPlace | None = None
@@ -90,7 +95,9 @@ class RaftReplayer(Replayer):
         self._source = layout.db_dir
         self._at_rest = None if layout.at_rest is None else layout.at_rest.place
         self._data_dir = data_dir_of(layout.db_dir)
-        if self._options.raft_log is not RaftLogMode.IGNORE:
+        if self._proof is not None:
+            self._helper.start()
+        elif self._options.raft_log is not RaftLogMode.IGNORE:
             raft_dir, salvages = self._options.raft_dir, self._options.salvages
             self.place = (
                 raft_log_at(raft_dir)
@@ -116,6 +123,8 @@ class RaftReplayer(Replayer):
 
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage, self._scratch = view.damage, view.folder
+        if self._proof is not None and lock_holder(self._source) != self._proof.owner.pid:
+            self._proof = replace(self._proof, replicas=())
         if view.damage.has_lost_regions:
             # Without the applied indexes, it is unknown which entries the KV store already has.
             self.place, self._pin, self._may_be_lost = None, None, False
@@ -172,7 +181,7 @@ class RaftReplayer(Replayer):
         log. Otherwise, this replays the WAL, and nothing is left to do.
         """
         self.folder = folder
-        if self.place is not None:
+        if self.place is not None or self._proof is not None:
             return True
         if self._may_be_lost:
             self._ask(LoseLog(self._data_dir, self._at_rest))
@@ -184,11 +193,12 @@ class RaftReplayer(Replayer):
         return False
 
     def has_work(self, view: StoreSnapshot) -> bool:
-        return view.has_wal or self.place is not None or self._may_be_lost
+        return bool(view.has_wal or self.place or self._proof or self._may_be_lost)
 
     def replay(self, folder: Path, source: Path) -> None:
         if self.begin(folder, has_wal=True):
-            self._read(tells=False)
+            if self._proof is None:
+                self._read(tells=False)
             self.apply()
             self.finish()
 
@@ -197,8 +207,21 @@ class RaftReplayer(Replayer):
 
         Call this only after `begin` has returned True.
         """
+        if self._proof is not None:
+            return self._read_proved(self._proof)
         ident, *batches = self._read(tells=True)
         return ident, tuple(chain.from_iterable(batches))
+
+    def _read_proved(self, proof: Proof) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
+        from bkctl.cluster.raft_apply.proved import mark_proved
+
+        if self._proved_ident is None:
+            ident, *batches = self._ask(ReadRecords(self._read_request(tells=True), self._at_rest))
+            if (ident.cluster_id, ident.store_id) != (proof.cluster_id, proof.owner.store_id):
+                proof = replace(proof, replicas=())
+            self.replica_statuses = tuple(mark_proved(chain.from_iterable(batches), proof))
+            self._proved_ident = ident
+        return self._proved_ident, self.replica_statuses
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the Raft log to the store snapshot, and return each replica's status.
@@ -207,6 +230,8 @@ class RaftReplayer(Replayer):
         It maps each Region ID to the Region's conf_ver when its replicas were compared. A later
         membership change ends this special treatment.
         """
+        if self._proof is not None:
+            return self._read_proved(self._proof)[1]
         batches = self._ask(ApplyLog(self._options.raft_log, decided or {}))
         # If a Region is reported twice, the last status wins.
         found = {each.region_id: each for each in chain.from_iterable(batches)}

@@ -60,6 +60,8 @@ class ReplicaStatus(Struct, frozen=True):
       and None if they contain no writes at all.
     - `unapplied_id` is the highest Region, peer or store ID that those entries add, or 0.
     - `needs_compacted` is whether a rescue has used entries that TiKV has discarded.
+    - `is_proved` is None if the store's Raft log was read. Otherwise, it is whether the running
+      cluster has proved that the replica has every acknowledged write.
     """
 
     region_id: Count
@@ -86,6 +88,7 @@ class ReplicaStatus(Struct, frozen=True):
     through: Count | None = None
     unapplied_id: Count = 0
     needs_compacted: bool = False
+    is_proved: bool | None = None
 
     @property
     def above(self) -> int:

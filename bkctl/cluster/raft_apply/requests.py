@@ -103,6 +103,13 @@ class NoteGap(Struct, frozen=True):
     start: GapStart
 
 
+class ReadRecords(Struct, frozen=True):
+    """A request to replay the WAL and report the store's replicas, without its Raft log."""
+
+    read: ReadLog
+    at_rest: AtRestPlace | None
+
+
 class TellDamage(Struct, frozen=True):
     """A request for the damage to the Raft log, and the key ranges that a WAL gap still affects."""
 

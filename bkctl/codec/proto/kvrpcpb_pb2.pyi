@@ -456,25 +456,25 @@ class RawChecksumResponse(_message.Message):
     total_bytes: int
     def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., error: _Optional[str] = ..., checksum: _Optional[int] = ..., total_kvs: _Optional[int] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
-class ReadIndexRequest(_message.Message):
-    __slots__ = ("context", "start_ts", "ranges")
+class BatchGetRequest(_message.Message):
+    __slots__ = ("context", "keys", "version")
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
-    START_TS_FIELD_NUMBER: _ClassVar[int]
-    RANGES_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     context: Context
-    start_ts: int
-    ranges: _containers.RepeatedCompositeFieldContainer[KeyRange]
-    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., start_ts: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[KeyRange, _Mapping]]] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    version: int
+    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., keys: _Optional[_Iterable[bytes]] = ..., version: _Optional[int] = ...) -> None: ...
 
-class ReadIndexResponse(_message.Message):
-    __slots__ = ("region_error", "read_index", "locked")
+class BatchGetResponse(_message.Message):
+    __slots__ = ("region_error", "pairs", "error")
     REGION_ERROR_FIELD_NUMBER: _ClassVar[int]
-    READ_INDEX_FIELD_NUMBER: _ClassVar[int]
-    LOCKED_FIELD_NUMBER: _ClassVar[int]
+    PAIRS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     region_error: _errorpb_pb2.Error
-    read_index: int
-    locked: LockInfo
-    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., read_index: _Optional[int] = ..., locked: _Optional[_Union[LockInfo, _Mapping]] = ...) -> None: ...
+    pairs: _containers.RepeatedCompositeFieldContainer[KvPair]
+    error: KeyError
+    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., pairs: _Optional[_Iterable[_Union[KvPair, _Mapping]]] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ...) -> None: ...
 
 class Mutation(_message.Message):
     __slots__ = ("op", "key", "value")

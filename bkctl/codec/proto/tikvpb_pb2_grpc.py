@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from bkctl.codec.proto import kvrpcpb_pb2 as bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2
+from bkctl.codec.proto import tikvpb_pb2 as bkctl_dot_codec_dot_proto_dot_tikvpb__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -109,10 +110,10 @@ class TikvStub(object):
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.SerializeToString,
                 response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionResponse.FromString,
                 _registered_method=True)
-        self.ReadIndex = channel.unary_unary(
-                '/tikvpb.Tikv/ReadIndex',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexResponse.FromString,
+        self.BatchCommands = channel.stream_stream(
+                '/tikvpb.Tikv/BatchCommands',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.FromString,
                 _registered_method=True)
 
 
@@ -209,7 +210,7 @@ class TikvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadIndex(self, request, context):
+    def BatchCommands(self, request_iterator, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -293,10 +294,10 @@ def add_TikvServicer_to_server(servicer, server):
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.FromString,
                     response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionResponse.SerializeToString,
             ),
-            'ReadIndex': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadIndex,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexResponse.SerializeToString,
+            'BatchCommands': grpc.stream_stream_rpc_method_handler(
+                    servicer.BatchCommands,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -715,7 +716,7 @@ class Tikv(object):
             _registered_method=True)
 
     @staticmethod
-    def ReadIndex(request,
+    def BatchCommands(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -725,12 +726,12 @@ class Tikv(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
-            '/tikvpb.Tikv/ReadIndex',
-            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ReadIndexResponse.FromString,
+            '/tikvpb.Tikv/BatchCommands',
+            bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -255,8 +255,9 @@ class BackupOptions(OptionGroup, frozen=True):
         from bkctl.backup.request import BackupRequest
 
         read_window = self.keys.window_reader(is_raw=self.raw.raw)
+        source = self._unsettled(dask, jobs, has_table_names=read_window is not None)
         return BackupRequest(
-            **asdict(self._unsettled(dask, jobs, has_table_names=read_window is not None)),
+            **asdict(self.access.proving(source)),
             storage=self.repository.spec(),
             start_by_clock=isinstance(self.window.start_ts, FromClock),
             name=self.naming.name,

@@ -151,6 +151,7 @@ def ranges(
     if len(opening) > 1 or remote:
         check_region_map(choice)
     secured = tls.make() if pd else None
+    opening = access.with_proofs(opening, pd, secured)
     choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
         raise UsageError(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
 import typer
+from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import (
     BeforeMillisecond,
@@ -185,6 +186,14 @@ def required(name: str, value: _T | None) -> _T:
 def parse_rate_limit(text: str | None) -> int | None:
     """Parse --rate-limit into bytes per second; None means unlimited."""
     return rate("--rate-limit", text)
+
+
+def is_dry_run() -> bool:
+    """Return whether the running command only shows what it would do."""
+    if (ctx := get_current_context(silent=True)) is None:
+        return False
+    is_review = ctx.info_name == "undo" and not ctx.params["apply"]
+    return is_review or ctx.info_name == "ranges" or bool(ctx.params.get("dry_run"))
 
 
 def notify(message: str) -> None:

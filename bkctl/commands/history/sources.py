@@ -205,7 +205,7 @@ def _store_history(sources: HistorySources, start_ts: int, end_ts: int | None) -
     if remote is not None:
         pd, tls = pd_of_topology(remote, sources.pd, sources.tls)
         sources = structs.replace(sources, db=list(map(str, remote.paths)), pd=pd, tls=tls)
-    request = _store_request(sources, end_ts)
+    request = access.proving(_store_request(sources, end_ts))
     with (
         backup_workers(1) if remote is None else remote_workers(remote) as executor,
         store_history(request, executor, start_ts, end_ts, notify) as history,

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
-from bkctl.commands.framework.declare import WorkDir, notify, option
+from bkctl.commands.framework.declare import WorkDir, is_dry_run, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
 from bkctl.commands.options.store_dirs import dirs_by_store
 from bkctl.commands.parsing.sizes_durations import rate
@@ -21,6 +22,8 @@ from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
+    from bkctl.security import Tls
+    from bkctl.source.model.request import SourceRequest
     from bkctl.store.open_store import SourceOptions
 
 
@@ -142,6 +145,36 @@ class SourceAccess(OptionGroup, frozen=True):
             ),
         ),
     ] = Priority.AUTO
+    no_flush: Annotated[
+        bool,
+        option(
+            "--no-flush",
+            help=(
+                "Never ask a running TiKV to flush its memtables. Its WAL is read instead, which "
+                "takes longer."
+            ),
+        ),
+    ] = False
+
+    def with_proofs(
+        self, stores: Sequence[SourceOptions], pd: str | None, tls: Tls | None
+    ) -> list[SourceOptions]:
+        """Return `stores` so that the cluster at `pd`, if any, spares the reading of their logs."""
+        if pd is None:
+            return list(stores)
+        from bkctl.source.prover import ClusterProver
+
+        prover = ClusterProver(pd, tls, may_flush=not (self.no_flush or is_dry_run()))
+        return [replace(each, prover=prover) for each in stores]
+
+    def proving(self, request: SourceRequest) -> SourceRequest:
+        """Do as `with_proofs` does, for the stores and the running cluster of `request`."""
+        if (cluster := request.cluster) is None:
+            return request
+        first, *others = self.with_proofs(
+            (request.source, *request.others), cluster.pd, cluster.tls
+        )
+        return replace(request, source=first, others=tuple(others))
 
     def openings(
         self,

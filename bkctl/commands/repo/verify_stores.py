@@ -86,6 +86,7 @@ def compared_stores(
         region_map = region_map or "store"
     openings = access.openings(against if remote is None else remote.paths, name="--against")
     secured = tls.make() if pd else None
+    openings = access.with_proofs(openings, pd, secured)
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     stores = _against(openings, region_map, load, access.allow_minority, safe_point)

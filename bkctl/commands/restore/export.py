@@ -179,7 +179,7 @@ def _open_stores(
         ends_now = request.is_now and not request.resume and options.pd is None
         stores = replace(stores, compares_replicas=True, ends_now=ends_now)
     tls = options.tls.make() if options.pd else None
-    stores = with_running_cluster(stores, request, options.pd, tls)
+    stores = options.access.proving(with_running_cluster(stores, request, options.pd, tls))
     return open_store_contents(stores, request, executor, stop.is_asked)
 
 

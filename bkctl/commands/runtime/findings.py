@@ -6,8 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from typer.main import get_current_context  # type: ignore[attr-defined]
-
+from bkctl.commands.framework.declare import is_dry_run
 from bkctl.errors import StorageError
 from bkctl.ui.terminal import log
 
@@ -26,8 +25,7 @@ def record_corrupt_files(repository: StorageSpec, files: Iterable[tuple[str, str
         name, _, file = path.partition("/")
         finding = OpenFinding(FindingKind.FILES, f"{file}: {what}", time.time(), file)
         by_backup.setdefault(name, []).append(finding)
-    ctx = get_current_context(silent=True)
-    if not by_backup or (ctx is not None and ctx.params.get("dry_run")):
+    if not by_backup or is_dry_run():
         return
     try:
         with open_storage(repository) as storage:

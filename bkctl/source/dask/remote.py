@@ -62,7 +62,7 @@ class RemoteAgent:
         self.prefix = f"{store.name or f'{store.label} on {self.host}'}: "
         self.slots = worker.slots[store.id]
         self.writer = self.first_worker = 0
-        self._scheduler, self._is_cancelled = scheduler, is_cancelled
+        self._scheduler, self.is_cancelled = scheduler, is_cancelled
         self._lease = scheduler.submit(
             worker.address, None, bridge.open_agent, about.worker_id, self.slots, lets_group_read()
         )
@@ -79,7 +79,7 @@ class RemoteAgent:
         address, question = self.worker.address, Parcel(Question(method, args))
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
         try:
-            answer: Any = self._scheduler.result(future, address, self._is_cancelled).open()
+            answer: Any = self._scheduler.result(future, address, self.is_cancelled).open()
         except WorkerLostError:
             if not self.store.name:
                 raise
@@ -149,7 +149,12 @@ class RemoteSource:
         With `alone_because`, a damaged store is opened without its Raft log, and is then finished.
         """
         self.agent, self.place = agent, agent.place
-        options = for_agent(options)
+        prover, options = options.prover, for_agent(options)
+        if prover is not None:
+            sent = options
+            options = prover.prepare(
+                sent, lambda call: agent.ask(WorkerStore.call, call, sent), agent.is_cancelled
+            )
         self._decided: list[Mapping[int, int]] = []
         self._read: tuple[StoreIdent, tuple[ReplicaStatus, ...]] | None = None
         self.is_finished, self.has_log = bool(alone_because), False
@@ -366,7 +371,7 @@ def _replica_position(status: ReplicaStatus) -> tuple[object, ...]:
 
 def for_agent(options: SourceOptions) -> SourceOptions:
     """Return options that can be sent; warnings about the remote key files are not forwarded."""
-    return replace(options, warn=_ignore_warning)
+    return replace(options, warn=_ignore_warning, prover=None)
 
 
 def _ignore_warning(message: str) -> None:

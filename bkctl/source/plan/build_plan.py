@@ -138,7 +138,8 @@ def plan_reads(
                 f"{full_count} ranges are backed up in full, because base backup {base.name} "
                 "does not cover them"
             )
-        if compared := sum(brange.is_compared for brange in plan.ranges):
+        compared = sum(brange.is_compared for brange in plan.ranges)
+        if compared and base.comparison_reason:
             subject = "1 range is" if compared == 1 else f"{compared} ranges are"
             notes.append(
                 f"{subject} compared with {base.name} (the base backup) to find the "

@@ -94,12 +94,18 @@ def _open_or_repair(
     options = (request.source, *request.others)
 
     def opened(*, repairs: bool) -> Stores:
-        return executor.open_stores(
-            [replace(each, salvages=True) for each in options] if repairs else options,
-            is_cancelled,
-            chooses=request.chooses,
-            allow_minority=request.allow_minority,
-        )
+        own = [replace(each, salvages=True) for each in options] if repairs else options
+        how = {"chooses": request.chooses, "allow_minority": request.allow_minority}
+        with ExitStack() as stack:
+            stores = stack.enter_context(executor.open_stores(own, is_cancelled, **how))
+            # The stores of a per-store backup select their replicas later, among themselves.
+            is_part = request.chooses and stores.choices is None
+            if is_part or not stores.needs_raft_logs:
+                stack.pop_all()
+                return stores
+        if (prover := request.source.prover) is not None:
+            prover.notes.append("all Raft logs were read, because some keys had no proved replica")
+        return executor.open_stores([replace(e, prover=None) for e in own], is_cancelled, **how)
 
     if not can_repair(request):
         return opened(repairs=request.repairs)

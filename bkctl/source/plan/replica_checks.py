@@ -102,7 +102,7 @@ def chosen_notes(
         if choice is None or choice.best is None or brange.region.id in notes:
             continue
         replica_status, best = choice.best.replica_status, choice.best
-        is_complete = choice.has_majority and not replica_status.above
+        is_complete = choice.proved or (choice.has_majority and not replica_status.above)
         replica = Completeness.COMPLETE if is_complete else Completeness.UNKNOWN
         notes[brange.region.id] = structs.replace(
             _note(replica_status),

@@ -1,7 +1,8 @@
 """Find the Regions whose backup is complete at its end timestamp because a TSO was settled.
 
 Every commit up to a settled TSO is in the Raft logs of a quorum (`bkctl.tikv.settled_tso`). Only
-running stores count for that quorum, because a stopped store may be an old copy.
+running stores count for that quorum, because a stopped store may be an old copy. A replica that was
+proved to be current after the TSO was settled has these commits too.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ def settled_regions(job: Reading, read: ReadPlan) -> frozenset[int]:
     if stores.choices is not None:
         return running_quorums(stores.choices, running)
     return frozenset(
-        each.region_id for each in stores.replica_statuses if _has_quorum(each, running)
+        each.region_id
+        for each in stores.replica_statuses
+        if each.is_proved or _has_quorum(each, running)
     )
 
 
@@ -43,7 +46,7 @@ def running_quorums(choices: Mapping[int, Choice], running: Collection[int]) -> 
     return frozenset(
         region_id
         for region_id, choice in choices.items()
-        if choice.has_majority and _has_quorum(choice.config, running)
+        if choice.proved or (choice.has_majority and _has_quorum(choice.config, running))
     )
 
 

@@ -133,13 +133,19 @@ def link_open(link: Path, descriptor: int, original: Path) -> None:
 
 def is_open(db_dir: Path) -> bool:
     """Return whether a process holds RocksDB's LOCK file, without taking the lock."""
+    return lock_holder(db_dir) is not None
+
+
+def lock_holder(db_dir: Path) -> int | None:
+    """Return the PID that holds RocksDB's LOCK file, 0 if it is not visible here, or None."""
     try:
         with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
             query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
             answer = fcntl.fcntl(lock, fcntl.F_GETLK, query)
     except OSError:
-        return False
-    return bool(struct.unpack("hhqqi4x", answer)[0] != fcntl.F_UNLCK)
+        return None
+    kind, *_, pid = struct.unpack("hhqqi4x", answer)
+    return None if kind == fcntl.F_UNLCK else max(0, int(pid))
 
 
 def read_file_chunks(

@@ -23,6 +23,7 @@ from bkctl.process.host_errors import read_failure
 
 NAME = "last_tikv.toml"
 _MAX_BYTES = 4 << 20
+_DEFAULT_LEVEL0_LIMIT = 20
 
 
 class TikvConfig(Struct, frozen=True):
@@ -38,6 +39,7 @@ class TikvConfig(Struct, frozen=True):
     - `capacity`: the bytes of its volume that TiKV may use, or 0 for all.
     - `pd_endpoints`: PD's addresses.
     - `tls_files`: the CA, certificate and key files for connecting to PD, or none without TLS.
+    - `level0_limit`: the number of level 0 files at which flow control throttles writes.
     """
 
     path: Path
@@ -52,6 +54,7 @@ class TikvConfig(Struct, frozen=True):
     capacity: int = 0
     pd_endpoints: tuple[str, ...] = ()
     tls_files: tuple[str, ...] = ()
+    level0_limit: int = _DEFAULT_LEVEL0_LIMIT
 
 
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
@@ -101,6 +104,7 @@ def _parse(path: Path) -> TikvConfig:
     keys = [_table(encryption, name) for name in ("master-key", "previous-master-key")]
     files = [_text(key, "path") for key in keys if key.get("type") == "file"]
     kms = next((key for key in keys if key.get("type") == "kms"), {})
+    level0_limit = _table(storage, "flow-control").get("l0-files-threshold")
     return TikvConfig(
         path,
         storage.get("enable-ttl") is True,
@@ -114,6 +118,7 @@ def _parse(path: Path) -> TikvConfig:
         _size(_table(document, "raftstore"), "capacity") or 0,
         _texts(_table(document, "pd"), "endpoints"),
         tls_files if all(tls_files) else (),
+        level0_limit if isinstance(level0_limit, int) else _DEFAULT_LEVEL0_LIMIT,
     )
 
 

@@ -82,18 +82,6 @@ class TikvService(TikvServicer):
     ) -> kvrpcpb_pb2.PessimisticRollbackResponse:
         return self._endings.roll_back_pessimistic(request, context)
 
-    def ReadIndex(
-        self, request: kvrpcpb_pb2.ReadIndexRequest, context: grpc.ServicerContext
-    ) -> kvrpcpb_pb2.ReadIndexResponse:
-        def work(_drawn: frozenset[Fault]) -> kvrpcpb_pb2.ReadIndexResponse:
-            self._state.region_for(self._store, request.context)
-            return kvrpcpb_pb2.ReadIndexResponse(read_index=self._state.applied)
-
-        def refuse(error: errorpb_pb2.Error) -> kvrpcpb_pb2.ReadIndexResponse:
-            return kvrpcpb_pb2.ReadIndexResponse(region_error=error)
-
-        return self._calls.answer("ReadIndex", request.context.region_id, context, work, refuse)
-
     def KvGet(
         self, request: kvrpcpb_pb2.GetRequest, context: grpc.ServicerContext
     ) -> kvrpcpb_pb2.GetResponse:

@@ -1,0 +1,150 @@
+"""Prepare a running store for a snapshot that needs neither its Raft log nor much of its WAL.
+
+    1. identify   the TiKV process that has the directory open
+    2. prove      that each of its replicas has every acknowledged write
+    3. flush      its memtables, if the WAL is large
+
+The snapshot follows, and `bkctl.cluster.raft_apply.proved` accepts its replicas. If step 1 or 2
+fails, the store is read with its Raft log. If step 3 fails, its WAL is read. This does not replace
+the settled TSO, which must be taken first.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.cluster.replica_choice import is_by_proof
+from bkctl.errors import ClusterError, UsageError
+from bkctl.store.datadir.layout import is_in_use, locate
+from bkctl.store.datadir.owner import Owner, Proof, find_owner
+from bkctl.store.open_store import OnHost, Prover, SourceOptions
+
+if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.regions.region import Region
+    from bkctl.security import Tls
+    from bkctl.tikv.pd import PdClient, StoreInfo
+
+# A smaller WAL is cheaper to read than the compaction that a few more level 0 files cause.
+_LARGE_WAL = 64 << 20
+_PD_SECONDS = 10.0
+
+
+class ClusterProver:
+    """The `Prover` for the stores of the cluster at the PD `endpoints`. It is thread-safe."""
+
+    def __init__(self, endpoints: str, tls: Tls | None, *, may_flush: bool) -> None:
+        self._endpoints, self._tls, self.may_flush = endpoints, tls, may_flush
+        self._lock = threading.Lock()
+        self._regions: dict[int, list[Region]] | None = None
+        self._busy_hosts: set[str] = set()
+        self._is_pd_down = False
+        self.notes: list[str] = []
+
+    def prepare(
+        self, options: SourceOptions, on_host: OnHost, is_cancelled: Callable[[], bool]
+    ) -> SourceOptions:
+        options = replace(options, proof=None)
+        if self._is_pd_down or not options.can_use_proof or not on_host(_is_running):
+            return options
+        from bkctl.tikv.pd import PdClient
+
+        try:
+            pd = PdClient(self._endpoints, self._tls, seconds=_PD_SECONDS)
+        except (ClusterError, UsageError) as e:
+            self._is_pd_down = True
+            self._note(f"the Raft logs were read, because PD is not available: {e}")
+            return options
+        name = str(options.path)
+        try:
+            with pd:
+                stores = {each.id: each for each in pd.stores() if not each.is_tiflash}
+                owner = on_host(partial(_owner, {n: each.address for n, each in stores.items()}))
+                if owner is None:
+                    raise ClusterError(
+                        "the process that uses it is no TiKV of this cluster, or is hidden from "
+                        "this user or container"
+                    )
+                store = stores[owner.store_id]
+                name = f"store {store.id} at {store.address}"
+                proof = self._prove(pd, store, owner, is_cancelled)
+                if self.may_flush and owner.wal_bytes > _LARGE_WAL:
+                    self._flush(pd, store, owner, is_cancelled)
+        except ClusterError as e:
+            self._note(f"the Raft log of {name} was read, because {e}")
+            return options
+        return replace(options, proof=proof)
+
+    def _prove(
+        self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
+    ) -> Proof:
+        from bkctl.tikv.replica_reads import ReplicaReads
+
+        with self._lock:
+            # One listing serves each store once. A later snapshot needs the Regions moved to it.
+            if self._regions is None or store.id not in self._regions:
+                found: dict[int, list[Region]] = {}
+                for region in pd.scan_regions(b""):
+                    for peer in region.peers:
+                        found.setdefault(peer.store_id, []).append(region)
+                self._regions = found
+            regions = self._regions.pop(store.id, [])
+        if not (replicas := ReplicaReads(pd, store, is_cancelled).prove(regions)):
+            raise ClusterError("it has no voting replica")
+        return Proof(owner, pd.cluster_id, replicas)
+
+    def _flush(
+        self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
+    ) -> None:
+        from bkctl.tikv.flush import FlushFailedError, flush_store, turn_to_flush
+
+        name = f"store {store.id} at {store.address}, with {owner.wal_bytes >> 20:,} MiB of WAL,"
+        try:
+            with turn_to_flush(owner.host, is_cancelled):
+                if owner.host in self._busy_hosts:
+                    raise ClusterError("an earlier flush on its host may still be running")
+                try:
+                    flush_store(pd, store, owner, is_cancelled)
+                except FlushFailedError:
+                    self._busy_hosts.add(owner.host)
+                    raise
+        except ClusterError as e:
+            self._note(f"{name} was not flushed, because {e}")
+        else:
+            self._note(f"{name} was asked to flush its memtables")
+
+    def _note(self, message: str) -> None:
+        if message not in self.notes:
+            self.notes.append(message)
+
+
+def proof_notes(stores: Iterable[OpenStore], prover: Prover | None) -> list[str]:
+    """Return a report's notes on the way in which each store was read."""
+    proved = [each.ident.store_id for each in stores if is_by_proof(each.replica_statuses)]
+    return [*describe_proved(proved), *(() if prover is None else prover.notes)]
+
+
+def describe_proved(store_ids: Iterable[int]) -> list[str]:
+    """Return a note on the stores that were read without their Raft logs, if there are any."""
+    if not (ids := sorted(store_ids)):
+        return []
+    stores = f"store{'s' * (len(ids) > 1)} {', '.join(map(str, ids))}"
+    return [f"no Raft log was read on {stores}, whose replicas the cluster proved to be current"]
+
+
+def _is_running(options: SourceOptions, is_cancelled: Callable[[], bool]) -> bool:
+    return is_in_use(options.path)
+
+
+def _owner(
+    addresses: Mapping[int, str], options: SourceOptions, is_cancelled: Callable[[], bool]
+) -> Owner | None:
+    layout = locate(options.path, options.wal_dir, options.master_key)
+    if layout.at_rest is not None:
+        layout.at_rest.close()
+    return find_owner(layout, addresses)
