@@ -36,7 +36,7 @@ from bkctl.commands.runtime.doctor_advice import PARAMS
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import with_remedy
 from bkctl.errors import BkctlError
-from bkctl.process import interrupts
+from bkctl.process import interrupts, phases
 from bkctl.process.files.access import private_files
 from bkctl.process.shortage import SHORTAGE_ERRNOS, describe_failure, shortage_from_error
 from bkctl.process.surroundings import working_directory
@@ -274,7 +274,10 @@ class BkctlCommand(TyperCommand):
         if (at := ctx.params.get("at")) is not None:
             explain_point("--at", at)
             ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int
-        return super().invoke(ctx)
+        if ctx.params.get("progress") == "none":
+            return super().invoke(ctx)
+        with phases.reporting(lambda message: log.info("phase", message), phases.PERIOD_SECONDS):
+            return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments that follow the command name."""

@@ -108,6 +108,14 @@ def _own_checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _no_timed_messages() -> Iterator[None]:
+    """Keep the output of a command independent of the machine's speed."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("bkctl.process.phases.PERIOD_SECONDS", float("inf"))
+        yield
+
+
 @dataclass(frozen=True, slots=True)
 class SampleStore:
     """A closed store, its region map, and what backups of it should count."""

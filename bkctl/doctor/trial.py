@@ -24,6 +24,7 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.process.phases import phase
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
@@ -144,6 +145,7 @@ class Trial(Struct):
         return bool(self.error and self.minority)
 
 
+@phase("trying a backup without writing it")
 def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True) -> Trial:
     """Read the stores as a full backup does, and return the outcome, even if it is a failure.
 
@@ -175,6 +177,7 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
     return trial
 
 
+@phase("comparing the replicas")
 def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
     """Compare the replicas; a failure of that must not keep the stores from being rescued."""
     try:

@@ -11,6 +11,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.history.model import History, KeyHistory, Searching
 from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.process.phases import phase
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
@@ -79,7 +80,8 @@ def select_tables(
 def changed_rows(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
     """Yield the history of each changed row of a table or partition."""
     rows = TablePart(table.id)
-    return history.changed(rows.prefix, rows.end)
+    with phase(f"reading the changes of {table.definitions[-1].info.full_name}"):
+        yield from history.changed(rows.prefix, rows.end)
 
 
 def read_changes(

@@ -10,6 +10,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.history.model import History
 from bkctl.history.schemas import PhysicalTable
+from bkctl.process.phases import phase
 from bkctl.tidb.schema.ddl_jobs import DdlJob
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import hash_range
@@ -29,6 +30,7 @@ class _Job(DdlJob, frozen=True):
     query: str = ""
 
 
+@phase("reading the DDL history")
 def list_ddl(
     history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
 ) -> list[Ddl]:

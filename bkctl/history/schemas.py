@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.history.model import History
+from bkctl.process.phases import phase
 from bkctl.tidb.schema.meta_reader import (
     ALL_TABLES,
     DatabaseInfo,
@@ -186,6 +187,7 @@ class _MetaChanges(Struct):
         ]
 
 
+@phase("reading the changes of the table definitions")
 def _read_meta_changes(history: History) -> _MetaChanges:
     changes = _MetaChanges()
     for each in history.changed(SCHEMAS, SCHEMAS_END):

@@ -19,7 +19,7 @@ from signal import SIGTERM
 from typing import Any
 
 from bkctl.errors import BkctlError, CancelledError, ShortageError, WorkerDiedError
-from bkctl.process import heartbeat, processes
+from bkctl.process import heartbeat, phases, processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shared import Heartbeats, shared
@@ -169,6 +169,7 @@ class Helper:
     def _poll(self, child: _Child) -> bool:
         """Pass a cancellation on to the subprocess, and return whether a message arrives soon."""
         child.cancel_flag.value = self._is_cancelled()
+        phases.waiting()
         return child.connection.poll(_POLL_SECONDS)
 
     def close(self, *, wait: bool = True) -> None:

@@ -28,7 +28,7 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process import processes
+from bkctl.process import phases, processes
 from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
@@ -222,6 +222,7 @@ class WorkerPool:
         while True:
             step = min(left, _POLL_SECONDS)
             left -= step
+            phases.waiting()
             if self._wait(step, events, also) or left <= 0:
                 return events
 

@@ -33,7 +33,28 @@ _CLASS_SHIFT = 13
 _IDLE_CLASS = 3
 _LOWEST_BEST_EFFORT = 2 << _CLASS_SHIFT | 7
 
+# A starved process has waited for a core this long, and this many times as long as it has run.
+_STARVED_NANOSECONDS, _STARVED_RATIO = 10**10, 4
+
 _may_lower = False
+
+
+def are_workers_starved(proc: Path = Path("/proc")) -> bool:
+    """Return whether a descendant of this process has a low priority, and hardly gets to run."""
+    children: dict[int, list[int]] = {}
+    starved = set()
+    for path in proc.glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process has ended, or the kernel keeps no times.
+            fields = (path / "stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(fields[1]), []).append(int(path.name))
+            if int(fields[16]) >= NICE:
+                ran, waited = map(int, (path / "schedstat").read_bytes().split()[:2])
+                if waited > max(_STARVED_NANOSECONDS, _STARVED_RATIO * ran):
+                    starved.add(int(path.name))
+    left = children.pop(os.getpid(), [])
+    while left and left[-1] not in starved:
+        left.extend(children.pop(left.pop(), []))
+    return bool(left)
 
 
 def allow_lowering() -> None:

@@ -24,6 +24,7 @@ from bkctl.errors import (
 )
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.phases import phase
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
@@ -81,7 +82,8 @@ def open_store_schemas(
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
             output = Output(storage, spec, _NAME, compression=Compression("lz4"), cipher=cipher)
-            result = scan_plan(job, read, output, (), context, renews=False)
+            with phase("reading the table definitions"):
+                result = scan_plan(job, read, output, (), context, renews=False)
             _check(result)
             for message in dict.fromkeys(result.repairs):
                 context.notify(message)

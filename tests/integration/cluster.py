@@ -10,7 +10,8 @@ import resource
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,6 +33,8 @@ class Settings:
     titan: bool = False
     encrypted: bool = False
     raft_engine: bool = True
+    own_groups: bool = False
+    """Whether each server's group ID is its port, for firewall rules. This needs root."""
     tikv: str = ""
     """Lines of TiKV's configuration, which replace the usual ones with the same keys."""
 
@@ -124,6 +127,28 @@ class Cluster:
             for process in ended:
                 process.kill()
 
+    def send_signal(self, name: str, how: int) -> None:
+        self._processes[name].send_signal(how)
+
+    @contextmanager
+    def partition(self, name: str) -> Iterator[None]:
+        """Cut a store off from the other stores. PD and clients still reach it."""
+        own = self._ports[name]
+        others = ", ".join(str(self._ports[each]) for each in self.store_names if each != name)
+        rules = f"""table ip bkctl{own} {{ chain out {{ type filter hook output priority 0;
+            oif lo meta skgid {own} tcp dport {{ {others} }} reject with tcp reset
+            oif lo meta skgid {{ {others} }} tcp dport {own} reject with tcp reset
+        }}; }}"""
+        subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
+        try:
+            yield
+        finally:
+            subprocess.run(["nft", "delete", "table", "ip", f"bkctl{own}"], check=True)
+
+    def tell_pd(self, path: str, request: dict[str, object]) -> bool:
+        """Post to PD's HTTP API, and return whether PD accepted the request."""
+        return _get(self._ports["pd"], f"/pd/api/v1/{path}", json.dumps(request)) is not None
+
     def upgrade(self, release: Release) -> None:
         """Stop the cluster, and start it again with the programs of another release."""
         for names in (["tidb"], self.store_names, ["pd"]):
@@ -182,6 +207,7 @@ class Cluster:
                 [self.release.program(program), "--config", path],
                 cwd=self.home,
                 env=os.environ | {"TMPDIR": str(temporary)},
+                group=self._ports[name] if self.settings.own_groups else None,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -262,10 +288,10 @@ class Cluster:
         """
 
 
-def _get(port: int, path: str) -> bytes | None:
+def _get(port: int, path: str, posted: str | None = None) -> bytes | None:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     try:
-        connection.request("GET", path)
+        connection.request("POST" if posted else "GET", path, posted)
         response = connection.getresponse()
         return response.read() if response.status == 200 else None
     except OSError:

@@ -87,6 +87,11 @@ def assert_backup_equals(truth: Truth, storage: Path, name: str = "latest") -> N
     """Assert that a backup chain is valid, and has the true rows and index entries."""
     bkctl("verify", name, "--storage", storage, "--level", "deep")
     assert_exports(truth, name, "--storage", storage)
+    assert_checksums(truth, storage, name)
+
+
+def assert_checksums(truth: Truth, storage: Path, name: str = "latest") -> None:
+    """Assert that the pairs of a backup chain have the checksums that TiDB computed."""
     ids = {id: name for name, table in truth.tables.items() for id in table.ids}
     bounds = ("--start-key", f"t{min(ids)}", "--end-key", f"t{max(ids) + 1}")
     done = run_bkctl(
@@ -101,7 +106,8 @@ def assert_backup_equals(truth: Truth, storage: Path, name: str = "latest") -> N
         if table := ids.get(int.from_bytes(key[1:9], "big") - 2**63):
             xored, count = checksums[table]
             checksums[table] = (xored ^ crc64(key + bytes.fromhex(pair["value"])), count + 1)
-    assert checksums == {name: table.checksum for name, table in truth.tables.items()}
+    expected = {name: table.checksum for name, table in truth.tables.items()}
+    assert checksums == expected, f"the checksums differ: {checksums} and {expected}"
 
 
 def back_up_and_check(cluster: Cluster, storage: Path, *options: object):

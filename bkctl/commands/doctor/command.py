@@ -40,6 +40,7 @@ from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.errors import AccessError, BkctlError, CancelledError, UsageError
 from bkctl.process.events import Routine
+from bkctl.process.phases import phase
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -237,8 +238,9 @@ def _examine(
             return trial
 
     def check_here(store: SourceOptions) -> StoreCheck:
-        notify(Routine(f"checking the files of {store.path}"))
-        found = check_store(store, stop.is_asked)
+        notify(work := Routine(f"checking the files of {store.path}"))
+        with phase(work):
+            found = check_store(store, stop.is_asked)
         if stop.is_asked():
             raise CancelledError(stop.signum)
         return found

@@ -12,6 +12,7 @@ from bkctl.commands.backup.executors import Executors
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
+from bkctl.process.phases import phase
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Rescue
@@ -36,7 +37,8 @@ class Hosts(Struct, frozen=True):
         """Check all stores at once, each on its host; a host that is down is a finding."""
         from bkctl.doctor.store_check import StoreCheck, check_store
 
-        found = executor.on_each_store(check_store, stores[0], is_cancelled)
+        with phase("checking the files of the stores"):
+            found = executor.on_each_store(check_store, stores[0], is_cancelled)
         return [
             replace(found[store.path], options=store)
             if store.path in found

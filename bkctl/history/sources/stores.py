@@ -29,6 +29,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unre
 from bkctl.history.sources.time_range import limit_end
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.phases import phase
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.source.dispatch.dispatcher import RunResult
@@ -98,6 +99,7 @@ class StoreHistory:
         self._portions.clear()
         self._stack.close()
 
+    @phase("reading the table definitions")
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         def pairs(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
             found = self._read(KeyRange(start, end), takes_all=True)

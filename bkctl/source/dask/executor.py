@@ -171,6 +171,8 @@ class DaskExecutor:
         until = None if timeout is None else time.monotonic() + timeout
         while True:
             self._update_workers(events)
+            busy = filter(self._sent.running_on, (e for own in self._readers for e in own.agents))
+            self._scheduler.report_waiting(agent.worker.address for agent in busy)
             left = _STEP_SECONDS if until is None else until - time.monotonic()
             pause = 0.0 if events else max(0.0, min(_STEP_SECONDS, left))
             self._sent.receive(pause, events, partial(self._lose_agent, events=events))

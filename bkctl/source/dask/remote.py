@@ -60,6 +60,7 @@ class RemoteAgent:
         """
         self.worker, self.store, self.host = worker, store, about.host
         self.prefix = f"{store.name or f'{store.label} on {self.host}'}: "
+        scheduler.host_names[worker.address] = about.host
         self.slots = worker.slots[store.id]
         self.writer = self.first_worker = 0
         self._scheduler, self.is_cancelled = scheduler, is_cancelled

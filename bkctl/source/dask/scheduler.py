@@ -11,7 +11,7 @@ import logging
 import pickle
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -20,6 +20,8 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError, missing_library
+from bkctl.process import phases
+from bkctl.process.priority import are_workers_starved
 from bkctl.source.dask import bridge
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 
@@ -73,6 +75,7 @@ class Scheduler:
         self.address = address
         self.present: frozenset[str] = frozenset()
         self.workers: tuple[DaskWorker, ...] = ()
+        self.host_names: dict[str, str] = {}
         self._client = _connected(address, security)
         self._ended = threading.Event()
         run_in_daemon_thread(self._watch)
@@ -143,6 +146,17 @@ class Scheduler:
             resources={f"{RESOURCE}{store}": 1} if store is not None else None,
         )
 
+    def report_waiting(self, workers: Iterable[str]) -> None:
+        """Tell the user, if that is due, that the command is waiting for these Dask workers."""
+        hosts = {each: self.host_names.get(each, each) for each in workers}
+
+        def starved() -> list[str]:
+            answers = self.run(list(hosts), are_workers_starved, seconds=_LOOK_SECONDS)
+            return sorted({hosts[each] for each, answer in answers.items() if answer is True})
+
+        if hosts:
+            phases.waiting(sorted(set(hosts.values())), starved)
+
     def result(self, future: Any, worker: str, is_cancelled: Callable[[], bool]) -> Any:
         """Wait for a Dask task to finish, and return its result.
 
@@ -152,6 +166,7 @@ class Scheduler:
         is_done = threading.Event()
         future.add_done_callback(lambda _: is_done.set())
         while not is_done.wait(_ANSWER_SECONDS):
+            self.report_waiting([worker])
             if is_cancelled():
                 future.cancel()
                 raise CancelledError(0)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError
+from bkctl.process.phases import phase
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -83,6 +84,7 @@ def can_repair(request: SourceRequest) -> bool:
     return bool(request.others) and not (request.repairs or request.skips_damaged)
 
 
+@phase("opening the stores")
 def _open_or_repair(
     request: SourceRequest, executor: Executor, is_cancelled: Callable[[], bool]
 ) -> Stores:

@@ -41,7 +41,7 @@ class ProgressCounters:
         """
         self._started_at = self._clock()
         self._passed_keys = 0
-        self._done_kvs = self._done_bytes = 0
+        self._done_kvs = self._done_bytes = self._shown_kvs = self._shown_bytes = 0
         self.done = self.failed = 0
         self.total, self._approximate_keys = total_ranges, approximate_keys
 
@@ -118,6 +118,15 @@ class ProgressCounters:
             fraction = min(1.0, passed / self._approximate_keys)
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
+    def shown(self, *, finished: bool = False) -> tuple[int, int]:
+        """Return the pairs and bytes to display, which do not fall while the run goes on.
+
+        The counts themselves dip while a scanned range is uploaded, or a failed one is read again.
+        """
+        self._shown_kvs = max(self.kvs, self._shown_kvs)
+        self._shown_bytes = max(self.plain_bytes, self._shown_bytes)
+        return (self.kvs, self.plain_bytes) if finished else (self._shown_kvs, self._shown_bytes)
+
     def format_failed(self) -> str:
         """Format the number of failed ranges, which are only unfinished until a retry ends."""
         state = "unfinished" if self.failed and self.may_retry else "failed"
@@ -129,11 +138,12 @@ class ProgressCounters:
         The line ends with the estimated remaining time, or with the elapsed time if `finished` is
         true.
         """
+        kvs, plain_bytes = self.shown(finished=finished)
         parts = [
             f"{format_count(self.done)}/{format_count(self.total, 'range')}",
             # A comparison by hash counts bytes but no keys.
-            *([format_count(self.kvs, "key")] if self.kvs or not self.plain_bytes else []),
-            format_size(self.plain_bytes),
+            *([format_count(kvs, "key")] if kvs or not plain_bytes else []),
+            format_size(plain_bytes),
             f"{format_size(self.bytes_per_second)}/s",
             self.format_failed(),
         ]

@@ -74,15 +74,15 @@ class JsonListener(PeriodicListener):
         tally = self.tally
         if not self._logs_progress:
             return
-        left = tally.seconds_left
+        left, (kvs, plain_bytes) = tally.seconds_left, tally.shown(finished=finished)
         log.detail(
             "progress",
             tally.format_summary(finished=finished),
             ranges_total=tally.total,
             ranges_done=tally.done,
             ranges_failed=tally.failed,
-            kvs=tally.kvs,
-            bytes=tally.plain_bytes,
+            kvs=kvs,
+            bytes=plain_bytes,
             seconds=round(tally.elapsed, 3),
             seconds_left=None if left is None else round(left, 3),
         )

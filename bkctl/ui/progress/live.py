@@ -102,9 +102,10 @@ class RichListener(Listener):
 
     def _figures(self) -> Text:
         tally = self._tally
+        kvs, plain_bytes = tally.shown(finished=self._is_over)
         figures = [
-            format_count(tally.kvs, "key"),
-            format_size(tally.plain_bytes),
+            format_count(kvs, "key"),
+            format_size(plain_bytes),
             f"{format_size(tally.bytes_per_second)}/s",
         ]
         line = Text(", ".join(figures), no_wrap=True, overflow="ellipsis")

@@ -55,12 +55,15 @@ class TransferLine:
         self._stream = QuietStream(stream) if stream is not None else None
         self._clock = clock
         self._started_at = clock()
+        self._first: tuple[float, FetchProgress] | None = None
         self._due = self._started_at + (0.0 if self._is_live else PERIOD_SECONDS)
         self._next_record = self._started_at + PERIOD_SECONDS
 
     def show(self, progress: FetchProgress) -> None:
         """Display the files and bytes transferred so far, unless the last update was too recent."""
         now = self._clock()
+        if self._first is None or self._first[1].total_size != progress.total_size:
+            self._first = now, progress
         if self._is_silent or now < self._due:
             return
         self._due = now + (_LIVE_SECONDS if self._is_live else PERIOD_SECONDS)
@@ -78,15 +81,19 @@ class TransferLine:
             self._write("")
 
     def _format_progress(self, progress: FetchProgress) -> str:
-        elapsed = max(self._clock() - self._started_at, 1e-3)
+        # The time before the first report was spent on preparations, such as a resume's checks.
+        assert self._first is not None
+        elapsed, moved = self._clock() - self._first[0], progress.size - self._first[1].size
         parts = [
             f"{format_count(progress.files)}/{format_count(progress.total_files, 'file')}",
             f"{format_size(progress.size)} of {format_size(progress.total_size)}",
-            f"{format_size(progress.size / elapsed)}/s",
         ]
-        if progress.size:
-            left = elapsed * (progress.total_size - progress.size) / progress.size
-            parts.append(f"{format_duration(left)} left")
+        if moved > 0 and elapsed >= 1:
+            parts.append(f"{format_size(moved / elapsed)}/s")
+            # The first files are often those of tiny tables, which say nothing about the speed.
+            if moved >= progress.total_size / 20 or elapsed >= 60:
+                left = elapsed * (progress.total_size - progress.size) / moved
+                parts.append(f"{format_duration(left)} left")
         return ", ".join(parts)
 
     def _write(self, text: str) -> None:

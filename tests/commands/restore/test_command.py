@@ -301,3 +301,12 @@ def test_a_cluster_is_restored_into_only_by_a_pd_on_the_command_line(tmp_path: P
     for option in ("--verify", "--into-nonempty"):
         refused = bkctl("restore", "--storage", tmp_path, "--to", tmp_path / "new", option)
         assert (refused.code, "specify --pd" in refused.stderr) == (2, True)
+
+
+def test_preparations_and_tiny_tables_do_not_inflate_the_estimate():
+    stream, clock = io.StringIO(), _Clock()
+    line = TransferLine("auto", stream, clock=clock)
+    for clock.now, size in ((30, 1), (40, 2), (50, 20 << 20)):
+        line.show(FetchProgress(1, 40, size, 40 << 20))
+    assert stream.getvalue().count("left") == 1
+    assert stream.getvalue().endswith(" 20s left\n")

@@ -105,3 +105,12 @@ def test_the_summary_line_shows_all_statistics(tally: ProgressCounters, clock: C
         "12/128 ranges, 1,200,000 keys, 120.0 MiB, 60.0 MiB/s, 0 failed, 19s left"
     )
     assert tally.format_summary(finished=True).endswith("0 failed, took 2s")
+
+
+def test_the_shown_count_does_not_fall_while_a_range_is_uploaded(tally):
+    tally.started(2, None)
+    tally.range_started(0, backup_range(1))
+    tally.advanced(0, 20, 200)
+    assert tally.shown() == (20, 200)
+    tally.range_started(0, backup_range(2))
+    assert tally.shown() == (20, 200)
