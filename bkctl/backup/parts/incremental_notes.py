@@ -14,11 +14,7 @@ def describe_incremental(plan: Plan, base: Base) -> tuple[str, ...]:
     in_full = sum(brange.takes_all for brange in ranges)
     compared = sum(brange.is_compared for brange in ranges)
     ways = (
-        (
-            compared,
-            f"compared with {base.name} (the base backup) to find the changes, as per-store "
-            "backups cannot tell what was written to the stores since then",
-        ),
+        (compared, f"compared with {base.name} (the base backup) to find the changes"),
         (len(ranges) - in_full - compared, "searched for changes by commit timestamp"),
         (in_full, f"backed up in full, because base backup {base.name} lacks those keys"),
     )
