@@ -9,7 +9,8 @@ every second round.
 
     backups   Each round takes a full backup of the idle cluster. It then runs a workload at a fixed
               rate: alone, and during each tool's repeated full backups. Last, it takes an
-              incremental backup of those changes.
+              incremental backup of those changes. With --wal, the stores' WALs are filled before
+              the idle backups, and again before the workloads.
     restores  Each round drops and restores the database, and then one table, from each tool's last
               full backup. The tables must then have as many pairs and bytes as at that time.
 
@@ -139,7 +140,9 @@ class Comparison:
             with workload.running([]):
                 time.sleep(_WARM_UP_SECONDS)
             for tools in self._rounds():
+                self._fill_wals()
                 self._full_backups(tools)
+                self._fill_wals()
                 with workload.running(self._new_latencies(_NO_BACKUP)):
                     time.sleep(options.seconds)
                 for tool in tools:
@@ -178,6 +181,21 @@ class Comparison:
             if path.parent.exists():
                 shutil.rmtree(path.parent)
             self._back_up("Full backup", tool, path)
+
+    def _fill_wals(self) -> None:
+        """Overwrite one row until each store has as much WAL as --wal says."""
+        if not self._options.wal:
+            return
+        stores = list(map(Path, self._cluster.tikv_setting("storage.data-dir")))
+        table = quoted(self._options.database, "filler")
+        self._sql.rows(f"CREATE TABLE IF NOT EXISTS {table} (id INT PRIMARY KEY, body LONGBLOB)")
+        for _ in range(4 * self._options.wal):
+            sizes = (sum(each.stat().st_size for each in s.glob("db/*.log")) for s in stores)
+            if min(sizes) >> 20 >= self._options.wal:
+                self._sql.rows(f"DELETE FROM {table}")
+                return
+            self._sql.rows(f"REPLACE INTO {table} VALUES (1, REPEAT(RANDOM_BYTES(1024), 2048))")
+        raise BkctlError("TiKV does not keep that much WAL; specify a lower --wal")
 
     def _rounds(self) -> Iterator[Sequence[Tool]]:
         for number in range(self._options.runs):
@@ -279,6 +297,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--runs", type=int, default=3, help="the number of rounds (default: 3)")
     add("--rate", type=float, default=40, help="transactions per second (default: 40)")
     add("--seconds", type=float, default=15, help="the least length of a workload (default: 15)")
+    add("--wal", type=int, default=0, metavar="MIB", help="the least WAL of each store")
     add("--jobs", type=int, help="bkctl's --jobs (default: the stores' backup.num-threads)")
     options = parser.parse_args(arguments)
     if min(options.runs, options.rate, options.seconds) < 1:

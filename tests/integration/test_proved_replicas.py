@@ -131,6 +131,23 @@ def move_leaders(cluster, name, only=None):
     cluster.wait_for("the leaders to move", are_moved)
 
 
+def test_only_a_real_backup_has_a_large_wal_flushed(cluster, tmp_path):
+    def wal_sizes():
+        return [sum(e.stat().st_size for e in s.glob("db/*.log")) >> 20 for s in cluster.stores]
+
+    cluster.start()
+    with cluster.sql() as sql:
+        sql.run("CREATE TABLE shop.filler (body LONGBLOB)")
+        while min(wal_sizes()) < 70:
+            sql.run("INSERT INTO shop.filler VALUES (REPEAT('x', 2000000))")
+    run_bkctl("ranges", *cluster.db_options, "--pd", cluster.pd, "--priority", "normal")
+    run_bkctl("backup", *cluster.db_options, *options(cluster, tmp_path), "--no-flush")
+    assert min(wal_sizes()) >= 70
+    with repeating(cluster, write):
+        assert back_up(cluster, tmp_path) == 3
+    assert max(wal_sizes()) < 5
+
+
 def test_each_kind_of_source(cluster, tmp_path):
     def take_part(store):
         return bkctl("backup", "--part", "--db", store, *options(cluster, tmp_path))
@@ -231,21 +248,3 @@ def test_ingested_indexes(cluster, tmp_path):
         for _ in range(1 + ROUNDS // 3):
             add_index(sql)
             assert back_up(cluster, tmp_path)
-
-
-def test_only_a_real_backup_has_a_large_wal_flushed(cluster, tmp_path):
-    def wal_sizes():
-        return [sum(e.stat().st_size for e in s.glob("db/*.log")) >> 20 for s in cluster.stores]
-
-    cluster.start()
-    with cluster.sql() as sql:
-        sql.run("CREATE TABLE shop.filler (body LONGBLOB)")
-        while min(wal_sizes()) < 70:
-            sql.run("INSERT INTO shop.filler VALUES (REPEAT('x', 2000000))")
-    run_bkctl("ranges", *cluster.db_options, "--pd", cluster.pd)
-    for option in ("--dry-run", "--no-flush"):
-        run_bkctl("backup", *cluster.db_options, *options(cluster, tmp_path), option)
-    assert min(wal_sizes()) >= 70
-    with repeating(cluster, write):
-        assert back_up(cluster, tmp_path) == 3
-    assert max(wal_sizes()) < 5

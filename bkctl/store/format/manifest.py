@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from bkctl.codec.log import read_records, split_into_blocks
 from bkctl.errors import CorruptionError, SourceError
@@ -280,11 +281,18 @@ class VersionSet:
         from bkctl.store.format.edit_columns import decode_edits
         from bkctl.store.format.record_chunks import slices
 
-        records = slices(chunk.data, chunk.starts, chunk.ends)
-        if not self._logs.is_started:
-            for record in records:
-                self.apply(record)
+        records, done = iter(slices(chunk.data, chunk.starts, chunk.ends)), 0
+        while not self._logs.is_started and done < len(chunk.starts):
+            self.apply(next(records))
+            done += 1
+        if done == len(chunk.starts):
             return
+        chunk = replace(
+            chunk,
+            starts=chunk.starts[done:],
+            ends=chunk.ends[done:],
+            file_ends=chunk.file_ends[done:],
+        )
         edits = decode_edits(chunk)
         deleted, added = iter(edits.deleted), zip(edits.added, edits.entries, strict=True)
         for record, family_id, deletions, additions in zip(records, *edits.shapes, strict=True):
