@@ -49,6 +49,9 @@ def remember_destination(request: BackupRequest) -> None:
     if request.storage.scheme != "local" or _is_empty(path):
         return
     note, mount = _note_of(path), _mount_point(path)
+    home = os.path.expanduser("~")
+    if note.is_relative_to(home) and not os.path.isdir(home):
+        return  # A service account's home, such as /nonexistent, must not be created.
     with suppress(OSError):
         known = os.fsdecode(note.read_bytes()) if note.exists() else ""
         if known != mount and not _is_unmounted(known):

@@ -58,7 +58,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import Content, KeyRange
 from bkctl.repository.backupmeta.names import default_backup_name
-from bkctl.repository.catalog.summary import join_rules
+from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.dispatch.dispatcher import RunResult
@@ -368,13 +368,23 @@ def find_start(
     store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
     `--start-ts` matches no existing backup.
     """
-    if request.incremental:
+
+    def find(kept: str = "") -> Base:
+        if not request.incremental:
+            return _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify, kept)
         empty = None
         if scope.has_plain_keys:
             empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
-        base = find_base(storage, subject, scope.end_ts, request.full_every, empty)
-    else:
-        base = _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify)
+        return find_base(storage, subject, scope.end_ts, request.full_every, empty, kept)
+
+    base = find()
+    if base.warnings and request.resume and request.name:
+        kept = settings_in(BackupDir(storage, request.name).read_claim() or b"").get("base")
+        if kept and kept != base.name and (base := find(kept)).name == kept:
+            notify(
+                f"{request.name} is resumed on {kept}, whose chain has been found corrupt since, "
+                "so it may not restore; take a new backup afterwards"
+            )
     for warning in base.warnings:
         notify(warning)
     return base
@@ -386,11 +396,14 @@ def _find_base_at_start_ts(
     subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None],
+    kept: str,
 ) -> Base:
     """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
     if not start_ts:
         return Base(0, "", "")
-    base = find_base_of_window(storage, subject, start_ts, by_clock=request.start_by_clock)
+    base = find_base_of_window(
+        storage, subject, start_ts, by_clock=request.start_by_clock, kept=kept
+    )
     if base.start_ts and not base.name:
         notify(
             f"no complete backup of this data ends at --start-ts {start_ts} "

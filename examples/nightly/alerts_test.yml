@@ -123,7 +123,21 @@ tests:
         values: "0+0x3000"
       - series: bkctl_prune_last_run_status{instance="kv1"}
         values: "1+0x1199 0+0x1800"
+      - series: bkctl_status_last_run_status{instance="kv1"}
+        values: "1+0x119 0+0x119"
     alert_rule_test:
+      - alertname: BackupNotRestorable
+        eval_time: 5h
+        exp_alerts: []
+      - alertname: BackupNotRestorable
+        eval_time: 12h
+        exp_alerts:
+          - exp_labels:
+              severity: page
+              instance: kv1
+            exp_annotations:
+              summary: "The backups of kv1 are damaged or too old"
+              description: "Run bkctl status, which names the cause and the next step."
       - alertname: BackupDamaged
         eval_time: 5h
         exp_alerts: []

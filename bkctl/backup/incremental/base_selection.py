@@ -59,6 +59,7 @@ def find_base(
     end_ts: int,
     full_every: int | None = None,
     nothing: bytes | None = None,
+    kept: str = "",
 ) -> Base:
     """Choose the earlier backup (the base) that an incremental backup up to `end_ts` builds on.
 
@@ -76,7 +77,7 @@ def find_base(
     """
     if not (subject.store_id or subject.cluster_id):
         return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
-    catalog = _read_catalog(storage)
+    catalog = _read_catalog(storage, kept)
     related = [each for each in catalog.chains.oldest_first if not _is_unrelated(each, subject)]
     published = [each for each in related if each.is_whole or each.damage]
     same_data = [each for each in published if _find_difference(each, subject) is None]
@@ -275,7 +276,7 @@ def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) 
 
 
 def find_base_of_window(
-    storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool
+    storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool, kept: str = ""
 ) -> Base:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
@@ -287,7 +288,7 @@ def find_base_of_window(
 
     If that backup is damaged, the result starts earlier, so that the new backup can be restored.
     """
-    catalog = _read_catalog(storage)
+    catalog = _read_catalog(storage, kept)
     ending = [
         backup
         for backup in catalog.chains.oldest_first
@@ -344,11 +345,17 @@ def find_unfinished(
     return max(same, key=_start_order, default=None)
 
 
-def _read_catalog(storage: Storage) -> Catalog:
+def _read_catalog(storage: Storage, kept: str = "") -> Catalog:
+    """Read the catalog, without the findings in the chain of `kept`, a resumed backup's base."""
     try:
-        return read_catalog(storage)
+        catalog = read_catalog(storage)
     except NotFoundError:
         return Catalog.of(storage.url, ())  # The first backup creates the repository.
+    for backup in catalog.backups:
+        if kept and backup.name == kept:
+            chain = catalog.chains.ancestry(backup)
+            return catalog.updated(structs.replace(each, findings=()) for each in chain)
+    return catalog
 
 
 def _start_order(backup: BackupSummary) -> tuple[str, str]:

@@ -38,7 +38,8 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def part(store: Path, storage: Path, wait: str, *more: object) -> Outcome:
     """Run the example's cron line on a stopped store."""
-    words = shlex.split(CRONTAB.read_text().splitlines()[-1])
+    (line,) = (each for each in CRONTAB.read_text().splitlines() if "backup --part" in each)
+    words = shlex.split(line)
     words = words[words.index("backup") : words.index("--db")]
     keys = "--start-key", ACKED["start_key"], "--end-key", ACKED["end_key"]
     return bkctl(*words, "--db", store, "--storage", storage, "--wait", wait, *keys, *more)

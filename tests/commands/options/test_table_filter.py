@@ -84,7 +84,7 @@ def test_a_backup_can_be_limited_to_tables(shop: Shop, tmp_path: Path) -> None:
     check_archive(tmp_path, "b", Moment(kept, databases, tables))
     assert "limited to tables that fit shop.* !*.p*" in (tmp_path / "b/report.json").read_text()
     backup(shop, tmp_path, "--end-ts", shop.first_ts - 1, "--name", "whole")
-    assert bkctl("show", "latest", "--storage", tmp_path, "--json").document["name"] == "b"
+    assert bkctl("show", "latest", "--storage", tmp_path, "--json").document["name"] == "whole"
     target = ("--to", tmp_path.parent / "restored", "--dry-run", "--json")
     document = bkctl("restore", "latest", "--storage", tmp_path, *target).document
     assert document["backups"] == ["whole"]
