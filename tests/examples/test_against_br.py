@@ -64,13 +64,20 @@ class FakeTool:
 def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     lab = Lab()
     monkeypatch.setattr(against_br, "Workload", lambda *_: nullcontext(lab))
-    monkeypatch.setattr(against_br, "time", SimpleNamespace(sleep=lambda seconds: None))
+    monkeypatch.setattr(against_br, "time", SimpleNamespace(wal=0, sleep=lambda seconds: None))
     options = argparse.Namespace(
-        tidb="tidb.invalid", database="db", table="t", storage=tmp_path, runs=2, rate=1, seconds=5
+        wal=0,
+        tidb="tidb.invalid",
+        database="db",
+        table="t",
+        storage=tmp_path,
+        runs=2,
+        rate=1,
+        seconds=5,
     )
     tools = [FakeTool("bkctl", lab), FakeTool("br", lab)]
     comparison = against_br.Comparison(options, lab, lab, tools)
-    return SimpleNamespace(lab=lab, tools=tools, comparison=comparison)
+    return SimpleNamespace(wal=0, lab=lab, tools=tools, comparison=comparison)
 
 
 def test_the_backups_alternate_and_the_servers_count(setup: SimpleNamespace) -> None:
@@ -112,7 +119,7 @@ def test_a_wrong_restore_ends_the_run_and_the_backups_stay(
 
 
 def test_a_cost_has_the_later_work_but_not_the_idle_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    server = SimpleNamespace(now=0.0, cpu=0.0, backlog=0.0)
+    server = SimpleNamespace(wal=0, now=0.0, cpu=0.0, backlog=0.0)
 
     def sleep(seconds: float) -> None:
         done = min(server.backlog, seconds)
@@ -126,18 +133,18 @@ def test_a_cost_has_the_later_work_but_not_the_idle_load(monkeypatch: pytest.Mon
 
     def process(pid: int) -> SimpleNamespace:
         assert pid == os.getpid()
-        return SimpleNamespace(cpu_times=lambda: (server.cpu, 0.0))
+        return SimpleNamespace(wal=0, cpu_times=lambda: (server.cpu, 0.0))
 
-    clock = SimpleNamespace(sleep=sleep, monotonic=lambda: server.now)
+    clock = SimpleNamespace(wal=0, sleep=sleep, monotonic=lambda: server.now)
     monkeypatch.setattr(local_cluster, "time", clock)
     monkeypatch.setattr(local_cluster.psutil, "Process", process)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
-        cluster = LocalCluster(SimpleNamespace(rows=lambda _: [("tikv", address)]))
+        cluster = LocalCluster(SimpleNamespace(wal=0, rows=lambda _: [("tikv", address)]))
     cluster.measure_idle_load()
     assert cluster.cost(run, aftermath=1).cpu == pytest.approx(10.5)
 
 
 def test_a_server_that_cannot_be_measured_is_refused() -> None:
     with pytest.raises(UsageError, match=r"cannot measure tikv at tikv\.invalid:0"):
-        LocalCluster(SimpleNamespace(rows=lambda _: [("tikv", "tikv.invalid:0")]))
+        LocalCluster(SimpleNamespace(wal=0, rows=lambda _: [("tikv", "tikv.invalid:0")]))
