@@ -2,7 +2,7 @@
 
     1. identify   the TiKV process that has the directory open
     2. prove      that each of its replicas has every acknowledged write
-    3. flush      its memtables, if the WAL is large
+    3. flush      its memtables, if the WAL is large and the user allows it
 
 The snapshot follows, and `bkctl.cluster.raft_apply.proved` accepts its replicas. If step 1 or 2
 fails, the store is read with its Raft log. If step 3 fails, its WAL is read. This does not replace
@@ -75,6 +75,8 @@ class ClusterProver:
                 proof = self._prove(pd, store, owner, is_cancelled)
                 if self.may_flush and owner.wal_bytes > _LARGE_WAL:
                     self._flush(pd, store, owner, is_cancelled)
+                elif owner.wal_bytes > _LARGE_WAL:
+                    self._note("a large WAL was read, which --flush would avoid")
         except ClusterError as e:
             self._note(f"the Raft log of {name} was read, because {e}")
             return options

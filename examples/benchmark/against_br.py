@@ -70,7 +70,7 @@ class Bkctl:
         self._jobs = options.jobs or sum(map(int, cluster.tikv_setting("backup.num-threads")))
 
     def back_up(self, path: Path, base: Path | None = None) -> Measured:
-        arguments = ["backup", *self._stores, "--region-map", "store"]
+        arguments = ["backup", *self._stores, "--region-map", "store", "--flush"]
         return self._run([*arguments, *(["--incremental"] if base else [])], path)
 
     def restore(self, path: Path, table: str | None) -> Measured:

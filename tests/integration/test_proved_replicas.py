@@ -90,8 +90,8 @@ def repeating(cluster, step, pause=0.2):
         running.result()
 
 
-def options(cluster, storage):
-    how = ["--filter", "live.*", "--incremental", "--priority", "normal"]
+def options(cluster, storage, *, flush=True):
+    how = ["--filter", "live.*", "--incremental", "--priority", "normal", *["--flush"] * flush]
     return ["--pd", cluster.pd, "--storage", storage, *how]
 
 
@@ -140,8 +140,8 @@ def test_only_a_real_backup_has_a_large_wal_flushed(cluster, tmp_path):
         sql.run("CREATE TABLE shop.filler (body LONGBLOB)")
         while min(wal_sizes()) < 70:
             sql.run("INSERT INTO shop.filler VALUES (REPEAT('x', 2000000))")
-    run_bkctl("ranges", *cluster.db_options, "--pd", cluster.pd, "--priority", "normal")
-    run_bkctl("backup", *cluster.db_options, *options(cluster, tmp_path), "--no-flush")
+    run_bkctl("ranges", *cluster.db_options, "--pd", cluster.pd, "--priority", "normal", "--flush")
+    run_bkctl("backup", *cluster.db_options, *options(cluster, tmp_path, flush=False))
     assert min(wal_sizes()) >= 70
     with repeating(cluster, write):
         assert back_up(cluster, tmp_path) == 3

@@ -41,8 +41,8 @@ def host_options(request: BackupRequest, wait: Timeout | None) -> tuple[str, ...
         words += [] if rate is None else [option, str(rate)]
     if cluster is not None:
         words += ["--gc-ttl", f"{0 if request.gc_hold is None else request.gc_hold.seconds}s"]
-    if source.prover is not None and not source.prover.may_flush:
-        words.append("--no-flush")
+    if source.prover is not None and source.prover.may_flush:
+        words.append("--flush")
     if source.priority is not Priority.AUTO:
         words += ["--priority", source.priority.value]
     return tuple(words)

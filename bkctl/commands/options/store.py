@@ -145,13 +145,13 @@ class SourceAccess(OptionGroup, frozen=True):
             ),
         ),
     ] = Priority.AUTO
-    no_flush: Annotated[
+    flush: Annotated[
         bool,
         option(
-            "--no-flush",
+            "--flush/--no-flush",
             help=(
-                "Never ask a running TiKV to flush its memtables. Its WAL is read instead, which "
-                "takes longer."
+                "Ask a running TiKV with a large WAL to flush its memtables, so that the WAL need "
+                "not be read. This is much faster, but can briefly slow transactions."
             ),
         ),
     ] = False
@@ -164,7 +164,7 @@ class SourceAccess(OptionGroup, frozen=True):
             return list(stores)
         from bkctl.source.prover import ClusterProver
 
-        prover = ClusterProver(pd, tls, may_flush=not (self.no_flush or is_dry_run()))
+        prover = ClusterProver(pd, tls, may_flush=self.flush and not is_dry_run())
         return [replace(each, prover=prover) for each in stores]
 
     def proving(self, request: SourceRequest) -> SourceRequest:
