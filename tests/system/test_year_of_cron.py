@@ -246,6 +246,12 @@ def fill_disk(patch):
     patch.setattr(local, "write_temporary", without_blocks)
 
 
+@pytest.fixture(autouse=True)
+def _own_temporary_files(tmp_path_factory, monkeypatch):
+    """By the simulated clock, the new temporary directories of other tests would be leftovers."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path_factory.mktemp("work")))
+
+
 @pytest.fixture(scope="module")
 def earlier_release(tmp_path_factory):
     """The source of 0.11.1, or that of this release in a checkout without the history."""
