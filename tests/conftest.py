@@ -99,6 +99,14 @@ def archives_are_fit_for_br() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _state_of_shared_fixtures(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the commands of module and session fixtures out of the home directory."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state" / "shared"))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _own_checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Keep the checkpoints of a test's restores apart from the user's and from other tests'."""

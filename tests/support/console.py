@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,8 @@ from bkctl.regions import pd
 from bkctl.regions.region import Region
 from bkctl.ui.terminal import log, redaction
 
-NO_HOME = "/nonexistent"
+# A restore creates a missing home for its checkpoint, so no test may rely on this path's absence.
+NO_HOME = os.path.join(tempfile.gettempdir(), f"no-home-{os.urandom(8).hex()}")
 
 
 class Outcome:

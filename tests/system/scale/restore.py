@@ -98,6 +98,7 @@ class Dask:
         numbers = range(1, stores + 1)
         self.workers = [DaskWorker(str(n), str(n), str(n), {n: _SLOTS}) for n in numbers]
         self._present = frozenset(map(str, numbers))
+        self.host_names = {}
         self._pd, self._running, self._rng = pd, [], random.Random(1)
         self.jobs, self.near, self.sent_bytes = Counter(), 0, 0
 
