@@ -3,6 +3,7 @@
 A private directory, called the root here, holds the copies of the single file:
 
     NAME/bkctl       the file; NAME is VERSION-MACHINE-BUILD
+    NAME/checked     its SHA-256, and its inode, size and change time when that was computed
     NAME/part.*      a file that is being received
     NAME/unpacked/   the directory into which the file unpacks itself
     NAME.lock        every run that uses NAME holds a shared lock, which its worker inherits
@@ -91,11 +92,20 @@ discard() {{ exec 5>&-; remove_unused "$copy"; reply; }}
 
 hash_of() {{ set -- $($low sha256sum 2>/dev/null <"$1"); echo "$1"; }}
 
-# Reply with the file's hash, and whether it is unpacked.
+# Reply with the file's hash, and whether it is unpacked. The archive in an unpacked file is not
+# read, so it is hashed again only if the file has changed.
 examine() {{
-  hash=
-  [ -f "$copy/bkctl" ] && [ -x "$copy/bkctl" ] && hash=$(hash_of "$copy/bkctl")
-  reply "$hash|$([ -d "$copy/unpacked/$build" ] && echo unpacked)"
+  hash= unpacked=
+  [ -d "$copy/unpacked/$build" ] && unpacked=unpacked
+  if [ -f "$copy/bkctl" ] && [ -x "$copy/bkctl" ]; then
+    state=$(stat -L -c '%i %s %z' "$copy/bkctl")
+    if ! {{ [ -n "$unpacked" ] && read -r hash known <"$copy/checked" &&
+        [ "$known" = "${{state:-unknown}}" ]; }} 2>/dev/null; then
+      hash=$(hash_of "$copy/bkctl")
+      (echo "$hash $state" >"$copy/checked") 2>/dev/null
+    fi
+  fi
+  reply "$hash|$unpacked"
 }}
 
 # DATA_DIR...: reply with the file system's block size, free and total blocks and type, and whether
@@ -108,6 +118,7 @@ space() {{
 
 # SIZE HASH: read the file from standard input. All of it is read even if it cannot be written.
 receive() {{
+  rm -f "$copy/checked"
   part=$(mktemp "$copy/part.XXXXXX" 2>/dev/null) || part=$copy/part.$$
   error=$(head -c "$1" | {{ $low cat >"$part" || cat >/dev/null; }} 2>&1)
   if [ -n "$error" ]; then

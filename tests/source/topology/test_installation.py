@@ -124,6 +124,21 @@ def test_the_file_is_copied_once_and_repaired(site, monkeypatch):
         assert "damaged" in site.messages[0]
 
 
+def test_an_unchanged_copy_is_not_hashed_every_night(site):
+    site.build()
+    site.run()
+    site.run()
+    hashed, note = site.folder / "hashed", site.copies()[0].with_name("checked")
+    site.tool("sha256sum", f"echo >>'{hashed}'; exec /usr/bin/sha256sum")
+    site.run()
+    assert not hashed.exists()
+
+    for count, spoil in enumerate((note.unlink, lambda: note.write_text("torn")), 1):
+        spoil()
+        site.run()
+        assert (len(hashed.read_text()), site.messages) == (count, [])
+
+
 def test_an_old_copy_is_removed_only_when_no_run_uses_it(site):
     async def overlap():
         site.build(build="aa")
