@@ -10,6 +10,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from bkctl.codec.strings import distinct
 from bkctl.store.format.record_chunks import PADDING, Offsets, RecordChunk, at_every_offset, slices
 from bkctl.store.format.version_edit import (
     DELETED_FILE,
@@ -106,8 +107,8 @@ def decode_edits(chunk: RecordChunk) -> EditColumns:
         added.tolist(),
         list(slices(chunk.data, starts, ends)),
         summary,
-        {each: int(logs[owners == each].max()) for each in np.unique(owners).tolist()},
-        np.unique(np.r_[logs, numbers[MIN_LOG_TO_KEEP][is_usual]]).tolist(),
+        {each: int(logs[owners == each].max()) for each in sorted(set(owners.tolist()))},
+        sorted({*logs.tolist(), *numbers[MIN_LOG_TO_KEEP][is_usual].tolist()}),
     )
 
 
@@ -131,7 +132,7 @@ class _Fields:
         edits = np.flatnonzero(positions < ends)
         while len(edits) >= _FEW_EDITS:
             tags, after = self._varints(positions[edits])
-            for tag in np.unique(tags).tolist():
+            for tag in distinct(tags)[0].tolist():
                 chosen = tags == tag
                 positions[edits[chosen]] = self._field(tag, edits[chosen], after[chosen])
             edits = edits[positions[edits] < ends[edits]]

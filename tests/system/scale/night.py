@@ -1,0 +1,92 @@
+"""Measure the CPU time of a night without changes on the production-shaped store.
+
+    python -m tests.system.scale.night DIRECTORY ROWS EARLIER
+
+EARLIER is the executable of a release that reads the logs. This release gets a simulated cluster,
+which proves every replica. It reads the same store, and also one that has almost no WAL, as after
+a flush. The stores are generated in DIRECTORY, and are used again by later runs.
+"""
+
+import os
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from bkctl.store.datadir.owner import Owner, Proof, ProvedReplica
+
+ROUNDS = 3
+
+
+def generate(folder, rows):
+    from bkctl.bench.production.generate import make_production_store
+    from bkctl.bench.production.shape import Shape
+    from bkctl.bench.production.tables import STORE_ID, make_regions
+    from bkctl.bench.run import END_TS
+
+    shape = Shape.of(rows)
+    make_production_store(shape, END_TS, folder / "busy")
+    make_production_store(replace(shape, wal=Shape.of(0).wal), END_TS, folder / "flushed")
+    regions = (each.meta for each in make_regions(shape, random.Random(0)))
+    replicas = tuple(
+        ProvedReplica(r.start_key, r.end_key, r.id, r.region_epoch.version, r.peers[0].id)
+        for r in regions
+    )
+    proof = Proof(Owner(STORE_ID, 0, "", 0, 0, ""), 1, replicas)
+    (folder / "proof").write_bytes(msgspec.msgpack.encode(proof))
+
+
+def run_with_proof(path):
+    """Run bkctl as if the store were running, and had given the proof in the file `path`."""
+    from bkctl.__main__ import program
+    from bkctl.cluster import replayed_store
+    from bkctl.cluster.raft_apply import replayer
+
+    proof = msgspec.msgpack.decode(path.read_bytes(), type=Proof)
+    replayer.lock_holder = lambda _: proof.owner.pid
+    replayed_store.RaftReplayer = lambda options, **others: replayer.RaftReplayer(
+        replace(options, proof=proof), **others
+    )
+    program()
+
+
+def night(program, store, storage, number):
+    """Take a night's backup, and return the CPU seconds of all its processes."""
+    from bkctl.bench.run import END_TS
+
+    command = [*program, "backup", "--db", store, "--region-map", "store", "--storage", storage]
+    command += ["--incremental", "--end-ts", END_TS + (number << 30), "--priority", "normal"]
+    before = sum(os.times()[2:4])
+    subprocess.run([*map(str, command), "--quiet"], check=True)
+    return sum(os.times()[2:4]) - before
+
+
+def main(folder, rows, earlier):
+    if not (folder / "proof").exists():
+        generate(folder, rows)
+    proved = [sys.executable, "-m", __spec__.name, "--proof", folder / "proof"]
+    ways = {
+        "earlier": ([earlier], folder / "busy"),
+        "proved": (proved, folder / "busy"),
+        "proved and flushed": (proved, folder / "flushed"),
+    }
+    with tempfile.TemporaryDirectory(dir=folder) as storage:
+        _, *rounds = (
+            {name: night(*way, Path(storage, name), number) for name, way in ways.items()}
+            for number in range(ROUNDS + 1)
+        )
+    for name in ways:
+        print(f"{name}: {statistics.median(each[name] for each in rounds):.1f} CPU seconds")
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "--proof":
+        del sys.argv[1]
+        run_with_proof(Path(sys.argv.pop(1)))
+    else:
+        main(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3])
