@@ -70,6 +70,13 @@ Overwrite = Annotated[
         "--overwrite", help="Revert conflicting rows too, which discards the later writes to them."
     ),
 ]
+SameKeys = Annotated[
+    bool,
+    typer.Option(
+        "--same-keys",
+        help="State that no row's primary key has changed, so rows are matched by it alone.",
+    ),
+]
 AllOrNothing = Annotated[
     bool,
     typer.Option(
@@ -87,6 +94,7 @@ def undo(
     tidb: TiDb = None,
     apply: Apply = False,
     overwrite: Overwrite = False,
+    same_keys: SameKeys = False,
     all_or_nothing: AllOrNothing = False,
     login: TidbLogin,
     sources: HistorySources,
@@ -98,14 +106,16 @@ def undo(
     from bkctl.ui.reports import undo as reports
 
     selection.checked_start()
-    _check_options(ctx, selection, tidb, apply=apply, overwrite=overwrite)
+    _check_options(ctx, selection, tidb, apply=apply)
     wanted = table_filter(selection.tables, is_strict=True)
     with contextlib.ExitStack() as stack:
         sql = None
         if tidb is not None:
             sql = stack.enter_context(SqlClient(login.server(tidb), SESSION_SETTINGS))
         plan = Plan(stack.enter_context(scratch_database(sources.access.work_dir)))
-        title = _make_plan(plan, sources, selection, wanted, sql, overwrite=overwrite)
+        title = _make_plan(
+            plan, sources, selection, wanted, sql, overwrite=overwrite, same_keys=same_keys
+        )
         for note in plan.notes:
             log.warning("note", note)
         for table, reason in plan.left_out.items():
@@ -139,12 +149,13 @@ def undo(
 
 
 def _check_options(
-    ctx: typer.Context, selection: Selection, tidb: str | None, *, apply: bool, overwrite: bool
+    ctx: typer.Context, selection: Selection, tidb: str | None, *, apply: bool
 ) -> None:
-    for name, is_set in (("apply", apply), ("overwrite", overwrite)):
+    for name in ("apply", "overwrite", "same_keys"):
         source = ctx.get_parameter_source(name)
-        if is_set and source is not None and source.name != "COMMANDLINE":
-            raise UsageError(f"{name} is accepted only on the command line, as --{name}")
+        if ctx.params[name] and source is not None and source.name != "COMMANDLINE":
+            option = name.replace("_", "-")
+            raise UsageError(f"{option} is accepted only on the command line, as --{option}")
     if apply and tidb is None:
         raise UsageError("--apply requires --tidb HOST:PORT, the server that runs the statements")
     if not selection.txns and selection.end_ts is None:
@@ -164,6 +175,7 @@ def _make_plan(
     sql: SqlClient | None,
     *,
     overwrite: bool,
+    same_keys: bool,
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
     from bkctl.history.sources.stores import StoreHistory
@@ -190,7 +202,7 @@ def _make_plan(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
                 f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
             )
-        request = UndoRequest(selection.txns, end_ts, overwrite)
+        request = UndoRequest(selection.txns, end_ts, overwrite, same_keys)
         plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
         plan.notes += history.notes
         selection.check_found(plan.found_txns, history.end_ts)

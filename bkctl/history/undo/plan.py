@@ -147,7 +147,8 @@ class _Planner:
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
         is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
-        moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
+        if not (self._request.has_same_keys and sql.is_clustered):
+            moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
         is_selected, waiting = False, list[Candidate]()
         for _, own in groupby(writes.by_row(), attrgetter("identity")):

@@ -18,11 +18,15 @@ from bkctl.tidb.schema.table_info import read_foreign_keys
 
 
 class UndoRequest(Struct, frozen=True):
-    """What to revert: the commits up to `end_ts`, or only those of the transactions `txns`."""
+    """What to revert: the commits up to `end_ts`, or only those of the transactions `txns`.
+
+    `has_same_keys` is the user's statement that no transaction has changed a row's primary key.
+    """
 
     txns: frozenset[int]
     end_ts: int
     overwrites: bool = False
+    has_same_keys: bool = False
 
     def selects(self, version: Version) -> bool:
         """Return whether a version is one of the commits to revert."""
