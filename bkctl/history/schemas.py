@@ -61,12 +61,17 @@ class PhysicalTable(Struct):
         found = bisect_right(self.definitions, ts, key=lambda each: each.since)
         return self.definitions[max(found - 1, 0)]
 
+    def describe_exchange(self, since: Definition) -> str:
+        """Return that the rows have belonged to another table since a definition, or ""."""
+        ids = {each.info.id for each in self.definitions[self.definitions.index(since) :]}
+        return "its rows were exchanged with another table" if len(ids) > 1 else ""
+
     def describe_conversion(self, since: Definition) -> str:
         """Return why the newest definition cannot decode rows of an older one, or "" if it can."""
+        if exchange := self.describe_exchange(since):
+            return exchange
         *older, newest = self.definitions[self.definitions.index(since) :]
         for each in older:
-            if each.info.id != newest.info.id:
-                return "its rows were exchanged with another table"
             old, new = ({c.id: c.name.text for c in one.model.columns} for one in (each, newest))
             # A change of type that rewrites the values replaces the column's ID.
             if (gone := old.keys() - new.keys()) and new.keys() - old.keys():

@@ -152,8 +152,7 @@ def test_parent_with_a_later_child_is_not_deleted(cluster):
         txn = json.loads(sql.run("SELECT @@tidb_last_txn_info")[0][0])["start_ts"]
         sql.run("INSERT INTO shop.child VALUES (1, 1)")
         apply = ("undo", "--pd", cluster.pd, "--txn", txn, "--tidb", cluster.tidb, "--apply")
-        # The foreign key check has locked the parent.
-        assert "was locked" in run_bkctl(*apply, exit_code=8).stdout
+        assert "foreign key refer" in run_bkctl(*apply, exit_code=8).stdout
         assert "foreign key refer" in run_bkctl(*apply, "--overwrite", exit_code=8).stdout
         assert sql.run("SELECT * FROM shop.parent") == [(b"1",)]
         assert sql.run("SELECT * FROM shop.child") == [(b"1", b"1")]

@@ -122,7 +122,7 @@ class Constraints:
                 yield f"{parent} FOR UPDATE", PARENT_GONE
             else:
                 child = _finding(key.child_source, key.columns, values)
-                condition = f"NOT EXISTS ({child} FOR UPDATE) OR EXISTS ({parent})"
+                condition = f"EXISTS ({parent}) OR NOT EXISTS ({child} FOR UPDATE)"
                 yield f"SELECT 1 FROM DUAL WHERE {condition}", HAS_CHILDREN
 
     def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:

@@ -49,6 +49,7 @@ class Write(Struct, frozen=True, gc=False):
     after: Row | None
     is_uncertain: bool = False
     doubt: str = ""
+    changes_dropped_column: bool = False
 
 
 class Decision(Struct, frozen=True):
@@ -93,6 +94,8 @@ class RowHistory:
         self._automatic = automatic
         self._columns: dict[int, list[_Entry]] = defaultdict(list)
         self._whole: list[_Entry] = []
+        # Updates that changed only ON UPDATE columns have set others to the values that they had.
+        self._touches: list[_Entry] = []
         self._locked_at = 0
         self._doubt = ""
         self._reversal: Write | None = None
@@ -161,11 +164,16 @@ class RowHistory:
         if old is None or new is None or write.is_uncertain:
             if old or new:
                 _append(self._whole, entry)
-        elif old != new:
-            for n in _differing(old, new):
-                _append(self._columns[n], entry)
-        elif not is_selected:
+            return
+        changed = _differing(old, new)
+        for n in changed:
+            _append(self._columns[n], entry)
+        if is_selected or write.changes_dropped_column:
+            return
+        if not changed:
             self._locked_at = write.ts
+        elif all(n in self._automatic for n in changed):
+            _append(self._touches, entry)
 
     def _take_back(self, write: Write) -> None:
         """Pop the writes that an earlier undo has reverted."""
@@ -196,6 +204,7 @@ class RowHistory:
         for n in _differing(old, new):
             if entry := self._entry_with(n, new[n], write.ts):
                 _pop_from(self._columns[n], entry.ts)
+                self._touches = [each for each in self._touches if each.ts != entry.ts]
             if entry is None or entry.ts < replaced_at:
                 _append(self._columns[n], _Entry(write.ts, False, old))
 
@@ -205,7 +214,7 @@ class RowHistory:
         return next((each for each in stack if each.previous and each.previous[n] == value), None)
 
     def _rewind(self, ts: int) -> None:
-        for stack in (self._whole, *self._columns.values()):
+        for stack in (self._whole, self._touches, *self._columns.values()):
             _pop_from(stack, ts)
 
     def _drop_void(self) -> None:
@@ -268,7 +277,8 @@ class RowHistory:
             elif _has_other_after(stack, first.ts):
                 cause = WRITTEN_AGAIN
             else:
-                cause = MAYBE_WRITTEN if self._locked_at > first.ts else ""
+                is_touched = _has_other_after(self._touches, first.ts)
+                cause = MAYBE_WRITTEN if is_touched or self._locked_at > first.ts else ""
             if cause and n not in self._automatic:
                 reason = cause
                 conflicting.append(n)

@@ -17,6 +17,8 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 NULL, UTC = "NULL", "+00:00"
 INVALID_ENUM = "0"
 """The error value of an ENUM, which a session can write only without a strict SQL mode."""
+OLD_TYPE = " /* in the old type */"
+"""The end of a literal whose value in the column's present type is unknown."""
 
 _FROM_UTC = "CONVERT_TZ(", f", '{UTC}', @@time_zone)"
 # TiDB stores these as UTF-8, and converts them when they are cast to bytes.
@@ -35,7 +37,7 @@ def for_any_zone(column: Column, literal: str) -> str:
     """Return an expression that has a literal's value in every time zone, not only in UTC."""
     if column.type.kind != kinds.TIMESTAMP or literal == NULL or literal.startswith("'0000"):
         return literal
-    return literal.join(_FROM_UTC)
+    return literal if literal.endswith(OLD_TYPE) else literal.join(_FROM_UTC)
 
 
 def for_utc(value: str) -> str:

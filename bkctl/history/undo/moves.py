@@ -7,25 +7,29 @@ TiKV records a move as a delete and a put. After `SET id = id + 1`, most keys ev
     2     bob      ann      ann has moved from 1 to 2,
     3     -        bob      and bob from 2 to 3
 
+The writes that `evidence` shows to have stayed, or to be unrelated, take no part in what follows.
+
 A row's content is its values without the key and the ON UPDATE columns. Two writes are linked if
 one loses a content that the other gains, and no third write of the transaction has it. A chain of
 links from a delete to an insert consists of moves. The remaining writes are uncertain, and are
 reverted only together and only if nobody has written them since, in these cases:
 
 - They include deletes and inserts, and do not all keep their contents. A statement may have changed
-  keys and other columns at once, so the entire transaction is uncertain, including its chains.
+  keys and other columns at once, so the entire transaction is uncertain, including the chains
+  that `evidence` does not confirm. Its pairs depend on each other, and so do all other writes.
 - They are linked without forming such a chain, as when two rows swap their keys. A change of one
   number in each row, as by `SET n = n + 1`, is taken for an update unless the links form a cycle.
 - They pass a content or a single value from row to row, in a transaction that also frees a key,
   takes a new one, or locks an unused one.
-- Two of them swap a value, and both change further columns.
+- Two of them swap a value, and one changes further columns.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from hashlib import blake2b
 
+from bkctl.history.undo import evidence
+from bkctl.history.undo.evidence import MANY, digest
 from bkctl.history.undo.table_writes import TableWrites
 
 SCHEMA = """
@@ -36,7 +40,7 @@ SCHEMA = """
     CREATE TABLE paths (source INTEGER PRIMARY KEY, target UNIQUE, head);
     CREATE TABLE remainders (txn INTEGER PRIMARY KEY, changes_keys, has_updates, is_uncertain);
     -- Single values that a write loses or gains, and pairs of values that it may swap.
-    CREATE TABLE cells (digest, id, is_gained)
+    CREATE TABLE cells (digest, id, is_gained, is_only_change)
 """
 _TABLES = ("contents", "digests", "links", "paths", "remainders", "cells")
 _CANDIDATES = """
@@ -44,7 +48,22 @@ _CANDIDATES = """
         SELECT txn FROM writes WHERE {0} GROUP BY txn HAVING count(*) > 1
     )
 """
+_PASSED_CELLS = """
+    SELECT digest FROM cells GROUP BY digest
+    HAVING count(*) = 2 AND sum(is_gained) = 1 AND NOT min(is_only_change)
+"""
+# A transaction that only inserts, only deletes or plainly updates rows needs no evidence.
+_EXAMINE = f"""
+    INSERT INTO examined SELECT txn, count(*), min(count(old), count(new)) FROM contents
+    GROUP BY txn HAVING count(old) AND count(new) AND (
+        max(old IS NULL OR new IS NULL) OR txn IN (SELECT txn FROM writes WHERE is_vacant)
+        OR count(*) >= {MANY}
+            AND max(id IN (SELECT id FROM cells WHERE digest IN ({_PASSED_CELLS})))
+    )
+"""
 _LINK = """
+    DELETE FROM contents WHERE id IN (SELECT id FROM stayed) OR id IN unrelated;
+
     INSERT INTO digests SELECT digest, count(source), count(target), max(source), max(target) FROM (
         SELECT old AS digest, id AS source, NULL AS target FROM contents WHERE old NOT NULL
         UNION ALL SELECT new, NULL, id FROM contents WHERE new NOT NULL
@@ -77,13 +96,24 @@ _LINK = """
     WHERE id NOT IN (SELECT source FROM moves) AND id NOT IN (SELECT target FROM moves)
     GROUP BY txn;
 
-    INSERT INTO uncertain SELECT id, CAST({scope} AS BLOB) FROM contents JOIN remainders USING (txn)
-    WHERE is_uncertain;
-
-    DELETE FROM moves WHERE target IN (SELECT id FROM uncertain);
+    DELETE FROM moves WHERE source IN (SELECT source FROM paths WHERE head IN (
+        SELECT head FROM paths CROSS JOIN contents ON id = paths.source
+        CROSS JOIN remainders USING (txn)
+        LEFT JOIN pairs USING (source, target) WHERE is_uncertain AND identifies IS NOT 1
+    ));
 
     DELETE FROM contents
     WHERE id IN (SELECT source FROM moves) OR id IN (SELECT target FROM moves);
+
+    INSERT INTO uncertain SELECT id, CAST({scope} AS BLOB) FROM contents JOIN remainders USING (txn)
+    WHERE is_uncertain AND (
+        old NOT NULL AND id NOT IN (SELECT source FROM pairs WHERE identifies)
+        OR new NOT NULL AND id NOT IN (SELECT target FROM pairs WHERE identifies)
+    );
+
+    INSERT INTO uncertain SELECT id, CAST(source || ' to ' || target AS BLOB)
+    FROM pairs CROSS JOIN contents ON id IN (source, target) CROSS JOIN remainders USING (txn)
+    WHERE is_uncertain;
 
     INSERT OR IGNORE INTO uncertain SELECT id, digest
     FROM contents JOIN remainders USING (txn) CROSS JOIN digests ON digest IN (old, new)
@@ -99,31 +129,55 @@ _MIXED = """
     FROM remainders JOIN contents USING (txn) JOIN writes USING (id)
     WHERE changes_keys AND has_updates AND NOT is_uncertain
 """
-_TIE_CELLS = """
+_TIE_CELLS = f"""
     INSERT OR IGNORE INTO uncertain SELECT id, digest FROM cells
-    WHERE id IN (SELECT id FROM contents) AND digest IN (
-        SELECT digest FROM cells GROUP BY digest HAVING count(*) = 2 AND sum(is_gained) = 1
-    )
+    WHERE id IN (SELECT id FROM contents) AND digest IN ({_PASSED_CELLS})
+"""
+_REPLACED = "NOT is_lock AND (before IS NULL) != (after IS NULL)"
+_MATCH_KEYS = """
+    INSERT INTO moves SELECT max(id * is_gained), max(id * (NOT is_gained)) FROM cells
+    GROUP BY digest HAVING count(*) = 2 AND sum(is_gained) = 1
 """
 
 
+def match_primary_keys(writes: TableWrites) -> None:
+    """Record the moves in a table whose rows have kept their primary keys: those to new row IDs."""
+    database, sql = writes.database, writes.sql
+    database.execute(f"INSERT INTO unrelated SELECT id FROM writes WHERE {_REPLACED}")
+    if sql.is_clustered:
+        return
+    database.execute("DELETE FROM cells")
+    keys = (
+        (digest(txn, [row[n] for n in sql.primary]), id, before is None)
+        for before, after, (id, txn) in writes.decoded(_CANDIDATES.format(_REPLACED))
+        if (row := before or after)
+    )
+    database.executemany("INSERT INTO cells VALUES (?, ?, ?, 0)", keys)
+    database.execute(_MATCH_KEYS)
+
+
 def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> None:
-    """Record the moves and the uncertain writes of a table.
+    """Record the moves, the uncertain writes and the unrelated writes of a table.
 
     A net difference `is_net` has no transactions, so its uncertain writes do not depend on each
     other. With `has_opaque_index`, it is unknown whether an insert has replaced a deleted row.
     """
     database, sql = writes.database, writes.sql
-    if not (sql.is_clustered or sql.is_partitioned or has_opaque_index):
+    can_move = sql.is_clustered or sql.is_partitioned or has_opaque_index
+    if not can_move and not sql.unique_indexes():
         return
-    for name in _TABLES:
+    for name in (*_TABLES, *evidence.TABLES):
         database.execute(f"DELETE FROM {name}")
     database.executemany("INSERT INTO contents VALUES (?, ?, ?, ?, ?)", _contents(writes))
+    database.execute(_EXAMINE)
+    evidence.weigh_evidence(writes, is_net=is_net)
+    if not can_move:
+        return
     # A row with a row ID gets a new one only in another partition.
     is_possible = "1" if sql.is_clustered else "substr(first.key, 1, 9) != substr(last.key, 1, 9)"
     scope = "'row ' || id" if is_net else "txn"
     database.executescript(_LINK.format(is_possible=is_possible, scope=scope))
-    database.executemany("INSERT INTO cells VALUES (?, ?, ?)", _cells(writes))
+    database.executemany("INSERT INTO cells VALUES (?, ?, ?, 0)", _cells(writes))
     database.execute(_TIE_CELLS)
 
 
@@ -133,14 +187,19 @@ def _contents(writes: TableWrites) -> Iterator[tuple[object, ...]]:
     if not sql.is_clustered:
         condition += " AND (before IS NULL OR after IS NULL)"
     for before, after, (id, txn) in writes.decoded(_CANDIDATES.format(condition)):
-        old, new = (row and _digest(txn, [row[n] for n in sql.content]) for row in (before, after))
+        old, new = (row and digest(txn, [row[n] for n in sql.content]) for row in (before, after))
         changed = [n for n in sql.content if before and after and before[n] != after[n]]
-        if before and after and len(changed) > 1:
+        if before and after:
             swaps = (
-                (_digest(txn, n, sorted((before[n], after[n]))), id, before[n] < after[n])
+                (
+                    digest(txn, n, sorted((before[n], after[n]))),
+                    id,
+                    before[n] < after[n],
+                    changed == [n],
+                )
                 for n in changed
             )
-            writes.database.executemany("INSERT INTO cells VALUES (?, ?, ?)", swaps)
+            writes.database.executemany("INSERT INTO cells VALUES (?, ?, ?, ?)", swaps)
         yield id, txn, old, new, len(changed) == 1 and changed[0] in sql.numeric
 
 
@@ -150,8 +209,4 @@ def _cells(writes: TableWrites) -> Iterator[tuple[object, ...]]:
             if before is None or after is None or before[n] != after[n]:
                 for row, is_gained in ((before, False), (after, True)):
                     if row is not None:
-                        yield _digest(txn, n, row[n]), id, is_gained
-
-
-def _digest(*parts: object) -> bytes:
-    return blake2b(repr(parts).encode(), digest_size=16).digest()
+                        yield digest(txn, n, row[n]), id, is_gained

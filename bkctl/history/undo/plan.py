@@ -1,6 +1,7 @@
 """Plans the undo of some transactions or a time range from the history of the changed rows.
 
 survey         which tables the selected transactions have changed
+column_changes what DDL has done to their columns since
 moves          which writes belong to the same row, although its key has changed
 decide         what each row should be
 safeguards     whether SQL can write exactly that row, and in which time zone
@@ -17,18 +18,20 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.history.changes import select_tables
+from bkctl.history.changes import read_changes, select_tables
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
-from bkctl.history.undo import moves, table_writes
+from bkctl.history.undo import column_history, evidence, moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
+from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
-from bkctl.history.undo.decide import ROW_DELETED, Author, Decision, Row, RowHistory
+from bkctl.history.undo.decide import MAYBE_MOVED, ROW_DELETED, Author, Decision, Row, RowHistory
 from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
 from bkctl.history.undo.index_entries import IndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
+from bkctl.history.undo.parent_locks import ParentLocks
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import Candidate, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
@@ -39,6 +42,11 @@ from bkctl.history.undo.whereabouts import Whereabouts
 from bkctl.tidb.table_filter import TableFilter
 
 _POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
+_TWO_READINGS = (
+    "some rows are left alone because the history has two readings: a transaction has moved rows "
+    "to other primary keys, or each key has kept its row. If no primary key was changed, add "
+    "--same-keys"
+)
 _FORMER_KEY = "the row that had this key now has another one, and is listed under it"
 
 
@@ -95,7 +103,11 @@ class _Planner:
                     self._references[name].append(each)
         self._constraints: dict[str, Constraints] = {}
         self._marked = marked_transactions(history)
-        plan.database.executescript(f"{table_writes.SCHEMA}; {moves.SCHEMA}")
+        for schema in (table_writes.SCHEMA, moves.SCHEMA, evidence.SCHEMA, column_history.SCHEMA):
+            plan.database.executescript(schema)
+        self._parent_locks = ParentLocks(plan.database)
+        self._column_changes: dict[str, ColumnChanges] = {}
+        self._ambiguous: set[str] = set()
         self._dependencies = Dependencies(plan.database)
         self._whereabouts = Whereabouts(plan.database)
         self._statements: dict[str, TableStatements] = {}
@@ -117,6 +129,24 @@ class _Planner:
                 self._plan.add_group(step for each in part for step in self._steps(each))
         for table, where in self._whereabouts.candidates():
             self._plan.add_conflict(Conflict(table, where, _POSSIBLE_KEY, []), is_counted=False)
+        for name in changed:
+            self._explain(name)
+
+    def _explain(self, name: str) -> None:
+        """Add what the user must know about a changed table, beyond its conflicts."""
+        plan, sql = self._plan, self._statements[name]
+        if name in self._ambiguous and sql.primary:
+            plan.notes.append(f"table {name}: {_TWO_READINGS}")
+        if plan.counts[name]["insert"] and (added := sql.column_history.added):
+            plan.notes.append(
+                f"table {name}: deleted rows return with the default in the columns that were "
+                f"added since ({', '.join(each.name.text for each in added)})"
+            )
+        if dropped := self._column_changes[name].describe_dropped():
+            if plan.counts[name].total():
+                plan.remaining.append((name, dropped))
+            else:
+                plan.left_out[name] = dropped
 
     def _read_relatives(self, changed: set[str]) -> None:
         """Read the parents and children of the changed tables, and all that a cascade reached."""
@@ -146,8 +176,13 @@ class _Planner:
             writes.read(self._history, part, self._author)
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
-        is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
-        if not (self._request.has_same_keys and sql.is_clustered):
+        self._column_changes[sql.name] = ColumnChanges(writes)
+        if is_reverted and writes.has_later_locks():
+            self._read_checks(sql.name.lower())
+        if self._request.has_same_keys and sql.primary:
+            moves.match_primary_keys(writes)
+        else:
+            is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
             moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
         is_selected, waiting = False, list[Candidate]()
@@ -169,6 +204,20 @@ class _Planner:
         self._plan.remaining += ((sql.name, each) for each in sorted(safeguards.remaining))
         return is_selected
 
+    def _read_checks(self, parent: str) -> None:
+        """Read which transactions have checked a foreign key to a table."""
+        children = {each.child for each in self._references[parent] if each.parent == parent}
+        for name in sorted(children - self._parent_locks.tables):
+            parts = [each for each in self._tables[name] if each.until is None]
+            sql = self._table_statements(parts, is_reverted=False)
+            batches = (
+                batch
+                for part in parts
+                for batch in read_changes(self._history, part)
+                if not part.describe_exchange(batch.definition)
+            )
+            self._parent_locks.add(sql, Constraints(sql, self._references[name]), batches)
+
     def _table_statements(
         self, parts: Sequence[PhysicalTable], *, is_reverted: bool
     ) -> TableStatements:
@@ -177,7 +226,9 @@ class _Planner:
             has_substitutes(self._history, each) for each in parts
         )
         safe_row_id = counters.safe_row_id if substitutes else None
-        return TableStatements(parts[0].definitions[-1], safe_row_id)
+        oldest = min(parts, key=lambda each: each.definitions[0].since)
+        columns = column_history.ColumnHistory(oldest, self._plan.database)
+        return TableStatements(parts[0].definitions[-1], columns, safe_row_id)
 
     def _read_row(
         self,
@@ -196,7 +247,8 @@ class _Planner:
         for each in own:
             write = each.write
             if each.is_lock:
-                if write.author == Author.OTHER:
+                is_later = row.since and write.author == Author.OTHER
+                if is_later and not self._parent_locks.is_check(each.txn, constraints, row.current):
                     row.add_lock(write.ts)
                 continue
             row.add(write)
@@ -213,7 +265,8 @@ class _Planner:
             ties = [name.encode() + token for token in each.ties]
             if is_selected and is_reverted:
                 dependencies.add_ties(id, ties)
-                if may_replace and (write.before is None) != (write.after is None):
+                is_update = (write.before is None) == (write.after is None)
+                if may_replace and not is_update and not each.is_unrelated:
                     dependencies.add_replacement(id, name, write)
             if write.author == Author.OTHER and is_reverted:
                 self._whereabouts.add_write(id, write.ts, ties)
@@ -230,7 +283,8 @@ class _Planner:
         if decision.wanted and writes.sql.generated:
             wanted = writes.sql.with_generated(decision.wanted, row.before, row.current)
             decision = replace(decision, wanted=wanted)
-        overwrites &= bool(decision.reason)
+        decision = self._column_changes[writes.sql.name].checked(decision, row.current)
+        overwrites &= decision.reason not in ("", CONVERTED)
         return Outcome(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
 
     def _add_outcomes(
@@ -271,6 +325,9 @@ class _Planner:
         wanted, reason = decision.wanted, decision.reason
         # An uncertain row that looks unchanged can be another row with the same values.
         is_open = reason or decision.is_settled or decision.is_uncertain or wanted != current
+        is_left = verdict.blocked is not None or (reason and not outcome.is_overwritten)
+        if is_left and (decision.is_uncertain or reason == MAYBE_MOVED):
+            self._ambiguous.add(sql.name)
         if verdict.blocked is not None and is_open:
             changed = range(len(sql.columns))
             columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
@@ -279,11 +336,14 @@ class _Planner:
             columns = sorted({*columns, *decision.conflicting})
             self._add_conflict(outcome, verdict.blocked or reason, columns, is_overwritten=False)
             return
-        counted_as = ""
+        counted_as, columns, is_overwritten = "", [*decision.conflicting], outcome.is_overwritten
+        if unfilled := self._column_changes[sql.name].unfilled(outcome):
+            columns = sorted({*columns, *unfilled})
+            if not reason:
+                reason, is_overwritten = NOT_FILLED, self._request.overwrites
         if reason:
-            is_overwritten = outcome.is_overwritten
             counted_as = "overwritten" if is_overwritten else "conflicts"
-            self._add_conflict(outcome, reason, decision.conflicting, is_overwritten=is_overwritten)
+            self._add_conflict(outcome, reason, columns, is_overwritten=is_overwritten)
         if wanted == current:
             is_void = outcome.before == outcome.after
             plan.counts[sql.name]["already_reverted"] += not reason and not is_void

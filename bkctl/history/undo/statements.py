@@ -7,11 +7,13 @@ field is its place: its key in hexadecimal, a space, and the condition that sele
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 
 from msgspec.structs import replace
 
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
+from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
 from bkctl.history.undo.literals import (
@@ -20,7 +22,6 @@ from bkctl.history.undo.literals import (
     exact_value,
     for_any_zone,
     for_utc,
-    literals,
 )
 from bkctl.history.undo.row_ids import row_id_of, substitute
 from bkctl.history.undo.steps import LENIENT_MODE, Action, Step, Values
@@ -49,6 +50,7 @@ class TableStatements:
     These attributes have positions in `columns`:
 
     - `places`: of each column, by its name in lowercase.
+    - `primary`: of the primary key's columns.
     - `automatic`: of the columns with ON UPDATE CURRENT_TIMESTAMP.
     - `numeric`: of numbers and times.
     - `content`: of the columns that stay as they are when a row only moves to another key.
@@ -58,9 +60,13 @@ class TableStatements:
     """
 
     def __init__(
-        self, definition: Definition, safe_row_id: Callable[[int], int] | None = None
+        self,
+        definition: Definition,
+        column_history: ColumnHistory,
+        safe_row_id: Callable[[int], int] | None = None,
     ) -> None:
         self._definition, self._safe_row_id = definition, safe_row_id
+        self.column_history = column_history
         self.has_substitutes = safe_row_id is not None
         info, self.model = definition.info, definition.model
         self.name = info.full_name
@@ -74,6 +80,7 @@ class TableStatements:
         self._exact = [exact_value(each) for each in self._stored]
         self._enums = [n for n, each in enumerate(self.columns) if each.type.kind == kinds.ENUM]
         self.places = {each.name.folded: n for n, each in enumerate(self.columns)}
+        self.primary = self.sources_of(each.name.folded for each in self.model.primary_columns)
         self.automatic = {n for n, each in enumerate(self.columns) if each.has(ON_UPDATE_NOW)}
         self.generated = range(len(self.columns), len(self._stored))
         self._inputs = {n: self.sources_of([self._folded[n]]) for n in self.generated}
@@ -92,6 +99,15 @@ class TableStatements:
         known = (name for name in names if name in self.expressions.columns)
         return sorted({self.places[one] for name in known for one in self.expressions.inputs(name)})
 
+    def unique_indexes(self) -> list[list[int]]:
+        """Return the columns of each unique index that tells more about a row than its key does."""
+        found = (
+            self.sources_of(each.name.folded for each in index.columns)
+            for index in self.model.indexes
+            if index.is_unique and not index.condition_expr_string
+        )
+        return [each for each in found if not (self.is_clustered and {*self.primary} <= {*each})]
+
     def _placing_columns(self) -> list[str]:
         """Return the names of the columns that can determine a row's key."""
         primary = [each.name.folded for each in self.model.primary_columns]
@@ -102,14 +118,20 @@ class TableStatements:
         named = self.expressions.partition_columns(partition)
         return named or primary
 
+    def stored_rows(
+        self, images: Sequence[tuple[bytes, bytes]]
+    ) -> AbstractContextManager[TableRows]:
+        """Provide the columns for some keys and stored values."""
+        return decoding(self._definition, [key for key, _ in images], [row for _, row in images])
+
     def decode(self, images: Sequence[tuple[bytes, bytes]]) -> list[Row]:
         """Return the rows for some keys and stored values."""
-        keys, stored = [key for key, _ in images], [value for _, value in images]
-        with decoding(self._definition, keys, stored) as rows:
-            values = [self._literals(column, rows) for column in self._stored]
+        keys = [key for key, _ in images]
+        with self.stored_rows(images) as rows:
+            values = [self.literals(column, rows) for column in self._stored]
             if self.is_clustered:
                 parts = [
-                    [f"{_key_comparison(each)} {one}" for one in self._literals(each, rows)]
+                    [f"{_key_comparison(each)} {one}" for one in self.literals(each, rows)]
                     for each in self.model.primary_columns
                 ]
                 conditions = [" AND ".join(row) for row in zip(*parts, strict=True)]
@@ -118,8 +140,9 @@ class TableStatements:
         places = (f"{key.hex()} {where}" for key, where in zip(keys, conditions, strict=True))
         return list(zip(*values, places, strict=True))
 
-    def _literals(self, column: Column, rows: TableRows) -> list[str]:
-        found = literals(column, rows.cells(column))
+    def literals(self, column: Column, rows: TableRows) -> list[str]:
+        """Return a column's values as they are in decoded rows."""
+        found = self.column_history.literals(column, rows)
         if self.expressions.has_zoned_values:
             return [for_any_zone(column, each) for each in found]
         return found
@@ -257,6 +280,14 @@ class TableStatements:
             assignments.append(f"{names[n]} = {value}")
         expected = range(len(self.columns)) if is_uncertain else checked
         condition = self._having(condition_of(current), current, expected)
+        if unchecked := sorted(self.automatic.difference(expected)):
+            # If only these have changed meanwhile, a client has set the same values on purpose.
+            known = {*unchecked, *expected, *(self.primary if self.is_clustered else ())}
+            others = [n for n in range(len(self.columns)) if n not in known]
+            same_times, same_rest = (
+                self._having("", current, each) for each in (unchecked, others)
+            )
+            condition += f" AND ({same_times} OR NOT ({same_rest or 'TRUE'}))"
         return f"UPDATE {self._source(current)} SET {', '.join(assignments)} WHERE {condition}"
 
     def _checked(self, columns: Sequence[int]) -> Sequence[int]:
@@ -264,7 +295,8 @@ class TableStatements:
         return [n for n in columns if n not in self.automatic] or columns
 
     def _having(self, where: str, row: Row, columns: Iterable[int]) -> str:
-        return " AND ".join([where, *(f"{self._exact[n]} <=> {row[n]}" for n in columns)])
+        equal = (f"{self._exact[n]} <=> {row[n]}" for n in columns)
+        return " AND ".join([where, *equal] if where else equal)
 
 
 def _agree(one: Row, other: Row, columns: Iterable[int]) -> bool:

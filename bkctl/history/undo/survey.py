@@ -133,5 +133,6 @@ def _find_obstacle(
         return gone
     if live and (difference := live.describe_difference(table)):
         return difference
-    oldest = first if history.is_net else min(definitions, key=lambda each: each.since)
-    return table.describe_conversion(oldest)
+    if history.is_net:
+        return table.describe_conversion(first)
+    return table.describe_exchange(min(definitions, key=lambda each: each.since))

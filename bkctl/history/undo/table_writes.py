@@ -24,19 +24,26 @@ SCHEMA = """
     CREATE TABLE moves (target INTEGER PRIMARY KEY, source UNIQUE);
     -- Writes that may have exchanged rows with each other share a token.
     CREATE TABLE uncertain (id INTEGER, token, PRIMARY KEY (id, token)) WITHOUT ROWID;
+    -- Deletes and inserts that are known to be no part of a move or a replacement.
+    CREATE TABLE unrelated (id INTEGER PRIMARY KEY);
+    -- Updates that have changed a column which was dropped since.
+    CREATE TABLE hidden_changes (id INTEGER PRIMARY KEY);
     -- From the time `ts` on, a key holds the row `identity`. Until then, a key is its own identity.
     CREATE TABLE tenants (key, ts, identity, PRIMARY KEY (key, ts)) WITHOUT ROWID;
     CREATE TABLE by_identity (identity, ts, id, PRIMARY KEY (identity, ts)) WITHOUT ROWID;
     -- The keys that an earlier undo has left as they were, and that nobody else has written.
     CREATE TABLE reverted_keys (key PRIMARY KEY) WITHOUT ROWID
 """
-_TABLES = ("writes", "moves", "uncertain", "tenants", "by_identity", "reverted_keys")
+_TABLES = (
+    *("writes", "moves", "uncertain", "unrelated", "hidden_changes"),
+    *("tenants", "by_identity", "reverted_keys"),
+)
 _TENANT = """coalesce((
     SELECT identity FROM tenants WHERE tenants.key = w.key AND tenants.ts {} w.ts
     ORDER BY tenants.ts DESC LIMIT 1
 ), w.key)"""
 _WRITE = """w.ts, w.author, w.is_lock, EXISTS (SELECT 1 FROM uncertain WHERE uncertain.id = w.id),
-    w.id"""
+    w.id, w.txn, w.id IN unrelated, w.id IN hidden_changes"""
 _IN_PLACE = f"""
     SELECT w.key, w.before, w.key, w.after, w.key, w.doubt, {_WRITE} FROM writes AS w ORDER BY id
 """
@@ -55,6 +62,8 @@ class RowWrite(Struct, frozen=True, gc=False):
     write: Write
     is_lock: bool
     ties: Sequence[bytes]
+    txn: int
+    is_unrelated: bool
 
 
 class TableWrites:
@@ -72,7 +81,7 @@ class TableWrites:
         self, history: History, part: PhysicalTable, author_of: Callable[[Version], Author]
     ) -> None:
         """Add the writes to a table or partition that its newest definition can decode."""
-        usable = (each for each in part.definitions if not part.describe_conversion(each))
+        usable = (each for each in part.definitions if not part.describe_exchange(each))
         since = 0 if history.is_net else next(usable).since
         self.database.executemany(
             "INSERT INTO writes VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -116,17 +125,28 @@ class TableWrites:
             self.database.execute(query, (key,)).fetchone() for key in keys
         )
 
+    def has_later_locks(self) -> bool:
+        """Return whether a transaction that is not reverted has locked a written row."""
+        query = "SELECT 1 FROM writes WHERE is_lock AND NOT is_vacant AND author = ?"
+        return bool(self.database.execute(query, (int(Author.OTHER),)).fetchone())
+
     def decoded(self, query: str) -> Iterator[tuple[Row | None, Row | None, Sequence[Any]]]:
         """Run a query that starts with two keys and images; yield the rows and other fields."""
+        for batch in self.batches(query):
+            yield from self._decode(batch)
+
+    def batches(self, query: str) -> Iterator[Sequence[Sequence[Any]]]:
+        """Run a query that starts with two keys and images, and yield its records in batches."""
         batch: list[Sequence[Any]] = []
         size = 0
         for record in self.database.execute(query):
             batch.append(record)
             size += len(record[1] or b"") + len(record[3] or b"")
             if 2 * len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
-                yield from self._decode(batch)
+                yield batch
                 batch, size = [], 0
-        yield from self._decode(batch)
+        if batch:
+            yield batch
 
     def _decode(
         self, batch: Sequence[Sequence[Any]]
@@ -140,13 +160,13 @@ class TableWrites:
         """Yield the writes of each row in the order of their commits, wherever it has moved."""
         self.has_moves = self._follow_moves()
         for before, after, rest in self.decoded(_WITH_MOVES if self.has_moves else _IN_PLACE):
-            identity, doubt, ts, author, is_lock, is_uncertain, id = rest
+            identity, doubt, ts, author, is_lock, is_uncertain, id, txn, is_unrelated, hides = rest
             ties = []
             if is_uncertain:
                 found = self.database.execute("SELECT token FROM uncertain WHERE id = ?", (id,))
                 ties = [token for (token,) in found]
-            write = Write(ts, author, before, after, bool(is_uncertain), doubt)
-            yield RowWrite(identity, write, bool(is_lock), ties)
+            write = Write(ts, author, before, after, bool(is_uncertain), doubt, bool(hides))
+            yield RowWrite(identity, write, bool(is_lock), ties, txn, bool(is_unrelated))
 
     def _follow_moves(self) -> bool:
         """Assign each write to its row. Return False if no row has moved."""

@@ -53,6 +53,10 @@ class TableRows:
     def __len__(self) -> int:
         return len(self._rows)
 
+    def stores(self, column: Column) -> Mask:
+        """Return which rows have a column in their stored value."""
+        return ~self._rows.cells(column.id).is_missing
+
     def cells(self, column: Column) -> ColumnCells:
         """Return a column's values for all rows.
 

@@ -52,22 +52,23 @@ def test_each_line_of_the_script_is_a_comment_or_one_statement(shop):
 
 def test_time_range_is_reverted_as_one_change(shop):
     window = ("--start-ts", shop.start, "--end-ts", shop.ids["delete"] + 1)
-    (counts,) = bkctl("undo", *shop.db, *window, "--json").document["tables"]
-    assert [counts[name] for name in ("delete", "update", "insert", "conflicts")] == [1, 29, 1, 0]
+    plan = bkctl("undo", *shop.db, *window, "--json").document
+    (counts,), (unfilled,) = plan["tables"], plan["conflicts"]
+    assert [each["column"] for each in unfilled["values"]] == ["extra"]
+    assert [counts[name] for name in ("delete", "update", "insert", "conflicts")] == [1, 29, 1, 1]
 
 
-@pytest.mark.parametrize(
-    ("name", "cause"),
-    [
-        ("dropped", "dropped"),
-        ("converted", "another type"),
-        ("before a conversion", "another type"),
-    ],
-)
-def test_table_that_ddl_has_rewritten_is_left_out(shop, name, cause):
-    outcome = undo(shop, name, "--json")
+def test_dropped_table_is_left_out(shop):
+    outcome = undo(shop, "dropped", "--json")
     assert (outcome.code, outcome.document["statements"]) == (8, [])
-    assert cause in outcome.document["left_out"][0]["reason"]
+    assert "dropped" in outcome.document["left_out"][0]["reason"]
+
+
+@pytest.mark.parametrize("name", ["converted", "before a conversion"])
+def test_row_is_reverted_after_a_conversion(shop, name):
+    outcome = undo(shop, name, "--json")
+    (statement,) = outcome.document["statements"]
+    assert (outcome.code, "<=> 'x'" in statement["sql"]) == (0, True)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ This model knows a row only by its key, so it applies to the histories that are 
 
 - A time range is reverted as one net change. An inserted row that is gone is no conflict.
 - A column conflicts if a later transaction changed it, or if one locked the row, wrote it without
-  a change, or deleted it. The other changed columns are reverted.
+  a change outside ON UPDATE columns, or deleted it. The other changed columns are reverted.
 - An ON UPDATE CURRENT_TIMESTAMP column that was written later keeps its value without a conflict.
 - An inserted row conflicts with any later write, and a deleted row with any later insert.
 - `--overwrite` reverts conflicts too.
@@ -122,7 +122,8 @@ def _revert(
         return before if overwrite else now, _different(before, after, everything)
     written: set[int] = set()
     for one, following in pairwise(versions):
-        written |= _different(one, following, everything) or everything
+        changed = _different(one, following, everything)
+        written |= everything if all(table.columns[n].is_automatic for n in changed) else changed
     open_columns = _different(before, after, everything)
     kept = {n for n in written if table.columns[n].is_automatic}
     conflicting = open_columns & written - kept
@@ -140,7 +141,8 @@ def _after_race(
         return live is not None or wanted is not None, wanted
     columns = _different(seen, wanted, frozenset(range(len(seen))))
     essential = frozenset(n for n in columns if not table.columns[n].is_automatic) or columns
-    if _different(seen, live, essential):
+    raced = _different(seen, live, frozenset(range(len(seen))))
+    if raced & essential or all(table.columns[n].is_automatic for n in raced):
         return True, live
     return False, _mixed(live, wanted, columns - _different(seen, live, columns))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 
 from bkctl.history.undo import constraints, decide, dependencies
@@ -235,3 +237,43 @@ def test_atomic_undo_passes_over_many_rows_that_are_already_gone(world):
     accident = world.commit(*(f"INSERT INTO h (v) VALUES ({n})" for n in range(1300)))
     plan = world.undo(accident, atomic=True, race="DELETE FROM h WHERE v > 0")
     assert (plan.is_exact, plan.total("delete"), world.table("h")) == (True, 1, [])
+
+
+@pytest.mark.parametrize(
+    ("later", "is_check"),
+    [
+        ("INSERT INTO child VALUES (3, 1, 0)", True),
+        ("UPDATE child SET parent = 1 WHERE id = 2", True),
+        ("INSERT INTO child VALUES (3, 2, 0)", False),
+        ("UPDATE child SET v = 1", False),
+        ("DELETE FROM child", False),
+    ],
+)
+def test_lock_is_a_conflict_unless_a_foreign_key_check_explains_it(world, later, is_check):
+    world.commit("INSERT INTO child VALUES (1, 1, 0), (2, 2, 0)")
+    accident = world.commit("UPDATE p SET paid = 5")
+    world.commit("INSERT INTO child VALUES (9, 1, 0)", locked=[("p", 1)])
+    world.commit(later, locked=[("p", 1)])
+    plan = world.undo(accident, only="p")
+    assert reasons(plan) == ({} if is_check else {"`id` = 1": decide.MAYBE_WRITTEN})
+    assert (world.table("p") == ORIGINAL) == is_check
+
+
+def test_same_value_with_a_new_update_time_is_a_conflict_until_it_is_undone():
+    with contextlib.closing(World(t="id active updated@")) as world:
+        world.commit("INSERT INTO t VALUES (1, 1, 100), (2, 1, 100)")
+        accident = world.commit("UPDATE t SET active = 0, updated = 200")
+        later = world.commit("UPDATE t SET active = 0, updated = 300 WHERE id = 2")
+        assert reasons(world.undo(accident)) == {"`id` = 2": decide.MAYBE_WRITTEN}
+        assert world.table("t") == [(1, 1, 100), (2, 0, 300)]
+        assert [world.undo(each).is_exact for each in (later, accident)] == [True, True]
+        assert world.table("t") == [(1, 1, 100), (2, 1, 100)]
+
+
+@pytest.mark.parametrize(("write", "row"), [("active = 0", (1, 0, 5, 3)), ("v = 6", (1, 1, 6, 3))])
+def test_same_value_with_a_new_update_time_is_noticed_after_the_planning(write, row):
+    with contextlib.closing(World(t="id active v updated@")) as world:
+        world.commit("INSERT INTO t VALUES (1, 1, 5, 1)")
+        accident = world.commit("UPDATE t SET active = 0, updated = 2")
+        plan = world.undo(accident, race=f"UPDATE t SET {write}, updated = 3")
+        assert (world.table("t"), plan.is_exact) == ([row], write == "v = 6")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import count
 
 from tests.history.undo.world import World
 from tests.support.soak import rounds
 
 KEYS = range(1, 9)
+SWAPS_WITH_A_SHIFT = 1966, 2485
 
 
 class People:
@@ -94,7 +95,32 @@ def replay(transactions):
     return {name: (row["id"], name, row["u"], row["paid"]) for name, row in rows.items()}
 
 
-def check_history(seed):
+def count_rows(history, bad, expected, damaged, found):
+    """Count the damaged rows without a real conflict, and those of them that are not reverted.
+
+    A real conflict is a later write to what a bad transaction wrote, or a key or unique value that
+    another row has a right to.
+    """
+    written, conflicts = defaultdict(set), set()
+    for id, writes in history:
+        for name, kind, _ in writes:
+            columns = {"id", "u", "paid"} if kind in ("insert", "delete") else {kind}
+            if id in bad:
+                written[name] |= columns
+            elif written[name] & columns:
+                conflicts.add(name)
+    free = {name for name in written if damaged.get(name) != expected.get(name)} - conflicts
+    while blocked := {
+        name
+        for name in free & expected.keys()
+        for other, row in found.items()
+        if other not in free and any(row[n] == expected[name][n] for n in (0, 2))
+    }:
+        free -= blocked
+    return Counter(free=len(free), left=sum(found.get(name) != expected.get(name) for name in free))
+
+
+def check_history(seed, row_counts):
     rng = random.Random(seed)
     with contextlib.closing(World(t="id name u! paid")) as world:
         people = People(rng)
@@ -117,6 +143,7 @@ def check_history(seed):
                 assert not plan.is_exact, rows
         if len(bad) == len(history) - 7:
             assert plan.is_exact, list(plan.conflicts())
+        row_counts.update(count_rows(history, bad, expected, damaged, found))
         again = world.undo(*bad)
         assert {row[1]: row for row in world.table("t")} == found
         assert again.is_exact == plan.is_exact or (plan.is_exact and len(bad) > 1)
@@ -126,10 +153,12 @@ def check_history(seed):
 
 
 def test_rows_keep_their_later_writes():
-    counts = Counter()
-    for seed in range(rounds(120, 20_000)):
+    counts, rows = Counter(), Counter()
+    for seed in (*range(rounds(120, 20_000)), *SWAPS_WITH_A_SHIFT):
         try:
-            counts[check_history(seed)] += 1
+            counts[check_history(seed, rows)] += 1
         except AssertionError as e:
             raise AssertionError(f"seed {seed}: {e}") from e
     assert counts[True, True] > counts.total() / 10 < counts[False, True], counts
+    # Most of these transactions change keys, and have too few rows to show which row is which.
+    assert rows["left"] < 0.3 * rows["free"], rows

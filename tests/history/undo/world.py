@@ -15,6 +15,7 @@ from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import Plan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
+from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.sql import StatementRejectedError
@@ -58,12 +59,14 @@ class World:
     """Has tables of integers in the database `d`, each given by its columns, as in "id u! p>t".
 
     `id` is the clustered key; a table without it has row IDs. `!` marks a unique column, and `>` a
-    foreign key to the `id` of a table, which cascades.
+    foreign key to the `id` of a table, which cascades. `@` marks an ON UPDATE column, which the
+    statements must set themselves. `pk!` is a nonclustered primary key.
     """
 
     def __init__(self, **tables: str) -> None:
         self._db = sqlite3.connect(":memory:", isolation_level=None)
         self._db.execute("ATTACH ':memory:' AS d")
+        self._db.create_function("IF", 3, lambda test, yes, no: yes if test else no)
         self._clock = count(460_000_000_000_000_000)
         self._infos, self._stored, self._versions = {}, {}, defaultdict(list)
         self._is_marked = False
@@ -75,18 +78,20 @@ class World:
         self._db.close()
 
     def _create(self, id, name, columns):
-        names = [each.rstrip("!").partition(">")[0] for each in columns]
+        names = [each.rstrip("!@").partition(">")[0] for each in columns]
         is_clustered = "id" in names
         parts = [] if is_clustered else ["_tidb_rowid INTEGER PRIMARY KEY AUTOINCREMENT"]
         cols, indexes, keys = [], [], []
         for n, (column, text) in enumerate(zip(names, columns, strict=True)):
             parts.append(f"{column} INTEGER{' PRIMARY KEY' * (column == 'id')}")
-            info = made.column(n + 1, column, _PRIMARY * (column == "id"), _BIGINT)
+            flags = _PRIMARY * (column == "id") | ON_UPDATE_NOW * text.endswith("@")
+            info = made.column(n + 1, column, flags, _BIGINT)
             cols.append(info | {"default": None, "offset": n})
             if text.endswith("!"):
                 parts[-1] += " UNIQUE"
                 own = [{"name": made.name_of(column), "offset": n}]
                 indexes.append(made.index(n + 1, column) | {"is_unique": True, "idx_cols": own})
+                indexes[-1]["is_primary"] = column == "pk"
             if parent := text.partition(">")[2]:
                 parts[-1] += f" REFERENCES {parent} (id) ON DELETE CASCADE ON UPDATE CASCADE"
                 named = {"fk_name": column, "ref_table": parent, "ref_schema": "d"}
@@ -102,8 +107,12 @@ class World:
         info = read_table(DatabaseInfo(1, "d", {}), json.dumps(document).encode())
         self._infos[name] = info, names
 
-    def commit(self, *statements: str, rewritten: tuple[str, int] | None = None) -> int:
-        """Run a transaction, and return its ID. The table's row `rewritten` is put in any case."""
+    def commit(self, *statements: str, rewritten: tuple[str, int] | None = None, locked=()) -> int:
+        """Run a transaction, and return its ID.
+
+        The row `rewritten` is put in any case, and the rows `locked` are only locked. Each is given
+        by its table and key.
+        """
         if rewritten:
             table, id = rewritten
             del self._stored[made.row_key(self._infos[table][0].id, made.number(id))]
@@ -112,21 +121,27 @@ class World:
         for statement in statements:
             self._db.execute(statement)
         self._db.execute("COMMIT")
-        return self._record()
+        txn = self._record()
+        for table, id in locked:
+            key = made.row_key(self._infos[table][0].id, made.number(id))
+            self._versions[key].append(Version(txn + 1, txn, None, is_lock=True))
+        return txn
 
     def table(self, name: str) -> list[tuple]:
         """Return the sorted rows of a table."""
         found = self._db.execute(f"SELECT {', '.join(self._infos[name][1])} FROM {name}")
         return sorted(found, key=lambda row: [(value is None, value or 0) for value in row])
 
-    def undo(self, *txns, overwrite=False, atomic=False, only=None, race=None) -> Plan:
+    def undo(
+        self, *txns, overwrite=False, same_keys=False, atomic=False, only=None, race=None
+    ) -> Plan:
         """Plan and apply an undo. The statement `race` commits in between."""
         now = next(self._clock)
         infos = [info for info, _ in self._infos.values()]
         plan = Plan(sqlite3.connect(":memory:"))
         history = MemoryHistory(infos, self._versions, min(txns), now)
         wanted = only and TableFilter.parse([f"d.{only}"])
-        plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite), plan)
+        plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite, same_keys), plan)
         if race:
             self.commit(race)
         self._db.execute("PRAGMA foreign_keys = OFF")
@@ -158,7 +173,8 @@ class World:
     # The rest stands in for SqlClient and SqlTransaction.
 
     def rows(self, statement):
-        statement = statement.replace(" FOR UPDATE", "").replace(" FROM DUAL", "")
+        for words in (" FOR UPDATE", " NOWAIT", " FROM DUAL"):
+            statement = statement.replace(words, "")
         found = self._db.execute(statement.replace("<=>", "IS").replace("AS BINARY", "AS BLOB"))
         return found.fetchall()
 

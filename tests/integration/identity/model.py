@@ -8,6 +8,7 @@ transactions in any of its columns, but it must have all good writes, and exist 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import combinations, count, pairwise, product
@@ -80,6 +81,43 @@ class Model:
             for chosen in _matches(choices, [(place[0], row) for place, row in found.items()], {})
         )
 
+    def count_free(self, found: State) -> tuple[int, int]:
+        """Return how many damaged rows have no real conflict, and how many of them were left."""
+        right, damaged = self._replay(self._bad), self._rows[-1]
+        free = {who for who in right | damaged if right.get(who) != damaged.get(who)}
+        free -= self._written_again() | {who for who in right if right[who] is _UNDECIDED}
+        while True:
+            best = {who: row for who, row in damaged.items() if who not in free}
+            best |= {who: right[who] for who in free & right.keys()}
+            if not (blocked := {who for who in free if _breaks_constraint(who, best)}):
+                break
+            free -= blocked
+        wanted = {who: (who[0], *_by_key(row, best).values()) for who, row in best.items()}
+        surplus = Counter((place[0], *row.values()) for place, row in found.items())
+        surplus.subtract(wanted.values())
+        missing = Counter(wanted[who] for who in free & best.keys()) & -surplus
+        bad = Counter(
+            (who[0], *_by_key(damaged[who], damaged).values()) for who in free - best.keys()
+        )
+        return len(free), missing.total() + (bad & surplus).total()
+
+    def _written_again(self) -> set[Who]:
+        """Return the rows in which a good transaction wrote what a bad one had changed."""
+        damaged, found = set(), set()
+        for n, (before, after) in enumerate(pairwise(self._rows), 1):
+            cells = {
+                (who, name)
+                for who, row in (before | after).items()
+                for name in row
+                if who not in before or who not in after or before[who][name] != row[name]
+            }
+            if n in self._bad:
+                damaged |= cells
+            else:
+                cells |= {(self._names[n][at], name) for at, name in self._commits[n].assigned}
+                found |= {who for who, _ in cells & damaged}
+        return found
+
     def _is_whole(self, n: int, chosen: _Rows, replays: dict[tuple[int, ...], _Rows]) -> bool:
         """Return whether the rows of a commit that depend on each other all keep it, or none."""
         if not self._commits[n].is_indivisible:
@@ -128,6 +166,17 @@ class Model:
                 else:
                     del rows[who]
         return rows
+
+
+def _breaks_constraint(who: Who, rows: _Rows) -> bool:
+    if (own := rows.get(who)) is None:
+        return any(row.get("parent") == who for row in rows.values())
+    return own.get("parent") not in (None, *rows) or any(
+        own[name] is not None and own[name] == row[name]
+        for other, row in rows.items()
+        if other != who and other[0] == who[0]
+        for name in who[0].unique
+    )
 
 
 def _write(row: Values, old: Values, new: Values, given: set[str]) -> Values:

@@ -36,16 +36,17 @@ def log(cluster):
     return path
 
 
-def _judge_all(played: Iterable[tuple[Trial, History]]) -> Counter[str]:
-    outcomes: Counter[str] = Counter()
+def _judge_all(played: Iterable[tuple[Trial, History]]) -> tuple[Counter[str], Counter[str]]:
+    outcomes, rows = Counter[str](), Counter[str]()
     for trial, history in played:
         try:
-            outcomes[trial.judge(history)] += 1
+            outcomes[trial.judge(history, rows)] += 1
         except BaseException:
             print(history.story)
             raise
     print(*(f"\n{count:5} {outcome}" for outcome, count in sorted(outcomes.items())))
-    return outcomes
+    print(f"{rows['left']} of {rows['free']} rows without a real conflict were left")
+    return outcomes, rows
 
 
 def test_histories_from_the_cluster(cluster):
@@ -57,9 +58,11 @@ def test_histories_from_the_cluster(cluster):
             yield trial, stage.play(story)
 
     with cluster.sql() as sql:
-        outcomes = _judge_all(play(Stage(sql, "live")))
+        outcomes, rows = _judge_all(play(Stage(sql, "live")))
     assert outcomes[f"{EXACT} (later writes)"]
     assert outcomes[f"{LISTED} (later writes)"]
+    # Most of these transactions change keys, and have too few rows to show which row is which.
+    assert rows["left"] < 0.3 * rows["free"], rows
 
 
 @pytest.mark.parametrize("origin", Origin)
@@ -74,4 +77,4 @@ def test_histories_from_a_log(cluster, log, origin):
             yield from play_logged(cluster, stage, log, origin, first_seed)
 
     with cluster.sql() as sql:
-        assert _judge_all(play(sql))
+        assert _judge_all(play(sql))[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from collections import Counter
 from dataclasses import dataclass
 from itertools import compress, pairwise
 
@@ -30,8 +31,8 @@ class Trial:
     source: tuple[object, ...]
     knows_old_rows: bool = True
 
-    def judge(self, history: History) -> str:
-        """Undo, assert that the result is right, and return the kind of outcome."""
+    def judge(self, history: History, rows: Counter[str]) -> str:
+        """Undo, assert that the result is right, count its `rows`, and return the outcome."""
         story = history.story
         if any(new.is_bad and new.state == old.state for old, new in pairwise(history.commits)):
             return INVISIBLE
@@ -51,6 +52,8 @@ class Trial:
             )
         model = Model(history.commits)
         if model.allows(found, listed):
+            free, left = model.count_free(found)
+            rows.update(free=free, left=left)
             later = "later writes" if story.has_later_writes else "no later writes"
             return f"{LISTED if reports else EXACT} ({later})"
         for difference, twin in twins(history.commits):

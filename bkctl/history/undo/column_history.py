@@ -1,0 +1,144 @@
+"""Follows a table's columns through DDL, and reads old rows in the columns' newest types.
+
+To convert a column, TiDB adds a hidden one with a new ID, writes each row again with both values,
+and then replaces the old column. Those rows show what TiDB makes of a value. Any other old value is
+converted only if the new type holds it unchanged.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from decimal import Decimal
+from itertools import pairwise
+
+import numpy as np
+
+from bkctl.codec.strings import Mask
+from bkctl.history.schemas import PhysicalTable
+from bkctl.history.undo.literals import NULL, OLD_TYPE, literals
+from bkctl.tidb.schema.ddl import string_literal
+from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, ZEROFILL, Column, Table
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import TableRows, data_columns
+
+SCHEMA = """
+    CREATE TABLE conversions (
+        table_id, column_id, old, new, PRIMARY KEY (table_id, column_id, old)
+    ) WITHOUT ROWID
+"""
+_CONVERTED = "SELECT new FROM conversions WHERE table_id = ? AND column_id = ? AND old = ?"
+_CHANGING = "_col$_"
+_BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
+_EXACT_NUMBERS = kinds.INTEGER_TYPES | {kinds.DECIMAL}
+_BLOBS = range(249, 253)
+
+
+class ColumnHistory:
+    """The columns of one table. A history has `added` some, and `dropped` some at a timestamp."""
+
+    def __init__(self, table: PhysicalTable, database: sqlite3.Connection) -> None:
+        self._database, self._id = database, table.definitions[-1].info.id
+        definitions = [each for each in table.definitions if each.info.id == self._id]
+        models = [each.model for each in definitions]
+        self._former: dict[int, Column] = {}
+        self.dropped: list[tuple[Column, int]] = []
+        for old, new in pairwise(definitions):
+            for column, successor in _successors(old.model, new.model):
+                if successor is None:
+                    self.dropped.append((column, new.since))
+                else:
+                    self._former[successor.id] = column
+        every = {each.id: each for model in models for each in model.cols or ()}
+        # A conversion that is still running, or was cancelled, has written rows too.
+        self._targets = [
+            each for each in every.values() if each.id in self._former or _converts(each)
+        ]
+        first = {each.id for each in models[0].columns}
+        self.added = [one for one in data_columns(models[-1]) if self._origin(one).id not in first]
+        self.has_conversions = bool(self._targets)
+
+    def learn(self, rows: TableRows) -> None:
+        """Record the conversions in the rows that store a value in both types."""
+        for column in self._targets:
+            if former := self._former.get(column.id):
+                old, new = (literals(each, rows.cells(each)) for each in (former, column))
+                both = np.flatnonzero(rows.stores(former) & rows.stores(column)).tolist()
+                self._database.executemany(
+                    "INSERT OR IGNORE INTO conversions VALUES (?, ?, ?, ?)",
+                    ((self._id, column.id, old[n], new[n]) for n in both),
+                )
+
+    def literals(self, column: Column, rows: TableRows) -> list[str]:
+        """Return a column's values. One that cannot be converted ends with `OLD_TYPE`."""
+        found = literals(column, rows.cells(column))
+        if former := self._former.get(column.id):
+            old = self.literals(former, rows)
+            for n in np.flatnonzero(~rows.stores(column)).tolist():
+                found[n] = self._convert(old[n], former, column)
+        return found
+
+    def are_converted(self, before: TableRows, after: TableRows) -> Mask:
+        """Return which updates are the first to store a column in a new type."""
+        found = np.zeros(len(after), np.bool_)
+        for each in self._targets:
+            found |= after.stores(each) & ~before.stores(each)
+        return found
+
+    def _origin(self, column: Column) -> Column:
+        return self._origin(self._former[column.id]) if column.id in self._former else column
+
+    def _convert(self, literal: str, old: Column, new: Column) -> str:
+        if literal.endswith(OLD_TYPE) or (literal == NULL and not new.has(NOT_NULL)):
+            return literal
+        if seen := self._database.execute(_CONVERTED, (self._id, new.id, literal)).fetchone():
+            return str(seen[0])
+        return same_value(literal, old, new) or literal + OLD_TYPE
+
+
+def same_value(literal: str, old: Column, new: Column) -> str:
+    """Return the literal of a value in a new type, or "" unless that surely holds it unchanged."""
+    source, target = old.type, new.type
+    if literal == NULL:
+        return ""
+    if source.kind in _EXACT_NUMBERS and target.kind in _EXACT_NUMBERS:
+        return _same_number(Decimal(literal), new)
+    if source.kind in _EXACT_NUMBERS and target.kind in kinds.TEXTS and not old.has(ZEROFILL):
+        literal = f"'{literal}'"
+    elif source.kind not in {*kinds.TEXTS, kinds.ENUM} or source.charset != target.charset:
+        return ""
+    if not literal.startswith("'") or literal.endswith(" '") or target.charset == "binary":
+        return ""
+    if target.kind == kinds.ENUM:
+        members = target.elements or []
+        return literal if "" not in members and literal in map(string_literal, members) else ""
+    length = len(literal.encode() if target.kind in _BLOBS else literal) - 2
+    return literal if target.kind in kinds.TEXTS and length <= target.length else ""
+
+
+def _same_number(number: Decimal, column: Column) -> str:
+    if bits := _BITS.get(column.type.kind):
+        scale, limit = 0, 1 << bits - (not column.has(UNSIGNED))
+        fits = -limit <= number < limit
+    else:
+        scale = max(column.type.decimals, 0)
+        fits = number.copy_abs() < 10 ** (column.type.length - scale)
+    text = f"{number:.{scale}f}"
+    fits &= number >= 0 or not column.has(UNSIGNED)
+    return text if fits and Decimal(text) == number else ""
+
+
+def _converts(column: Column) -> str:
+    """Return the name of the column that a hidden one such as `_Col$_price_0` replaces, or ""."""
+    if column.state == PUBLIC or not column.name.folded.startswith(_CHANGING):
+        return ""
+    return column.name.folded.removeprefix(_CHANGING).rpartition("_")[0]
+
+
+def _successors(old: Table, new: Table) -> Iterator[tuple[Column, Column | None]]:
+    """Yield each column that the next definition lacks, and the one that it was converted to."""
+    before, after = ({each.id: each for each in data_columns(one)} for one in (old, new))
+    replaced = {each.id: _converts(each) for each in old.cols or ()}
+    came = {replaced.get(id) or after[id].name.folded: after[id] for id in after.keys() - before}
+    for id in sorted(before.keys() - after):
+        yield before[id], came.get(before[id].name.folded)

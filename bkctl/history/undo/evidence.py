@@ -1,0 +1,124 @@
+"""Finds out from a transaction's values which of its old rows are which of its new rows.
+
+A value is distinctive if at most one row that the transaction wrote had it before, and at most one
+has it afterwards. If both exist, it links them. A unique index identifies rows, and so does a
+column that links many of them, and at least half.
+
+    key   before    after
+    1     ann, 10   ann, 0    stayed: it has kept its key and an identifying value
+    2     bob, 20   -         paired with 7: it has moved there, or 7 has replaced it
+    7     -         bob, 0
+    3     cy, 30    -         unrelated: the column that links the most rows links it to none
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+
+from bkctl.history.undo.literals import NULL
+from bkctl.history.undo.table_writes import TableWrites
+
+MANY = 8
+"""The number of rows from which equal values are not taken for a coincidence."""
+
+SCHEMA = """
+    -- The transactions to examine, with their numbers of writes and of possible links.
+    CREATE TABLE examined (txn INTEGER PRIMARY KEY, size, most_links);
+    -- `n` is the position of a column, or is negative for a unique index.
+    CREATE TABLE occurrences (txn INTEGER, n INTEGER, digest, source, target, is_update);
+    CREATE TABLE distinctive (
+        txn INTEGER, n INTEGER, source INTEGER, target INTEGER, from_update, to_update
+    );
+    CREATE TABLE scores (
+        txn INTEGER, n INTEGER, links, is_proven, is_best, PRIMARY KEY (txn, n)
+    ) WITHOUT ROWID;
+    CREATE TABLE stayed (id INTEGER PRIMARY KEY, txn);
+    -- The old row of `source` may be the new one of `target`, and no unpaired one if `identifies`.
+    CREATE TABLE pairs (
+        source INTEGER, target INTEGER, identifies, PRIMARY KEY (source, target)
+    ) WITHOUT ROWID
+"""
+TABLES = ("examined", "occurrences", "distinctive", "scores", "stayed", "pairs")
+_WRITES = """
+    SELECT key, before, key, after, id, writes.txn
+    FROM contents CROSS JOIN examined USING (txn) CROSS JOIN writes USING (id)
+"""
+_SCORE = f"""
+    INSERT INTO distinctive SELECT txn, n, max(source), max(target),
+        max(is_update AND source NOT NULL), max(is_update AND target NOT NULL)
+    FROM occurrences GROUP BY txn, n, digest HAVING count(source) < 2 AND count(target) < 2;
+
+    INSERT INTO scores
+    SELECT txn, n, count(*), count(*) >= {MANY} AND (n < 0 OR 2 * count(*) >= most_links), NULL
+    FROM distinctive JOIN examined USING (txn) WHERE source AND target GROUP BY txn, n;
+
+    UPDATE scores SET is_best = links = (SELECT max(links) FROM scores AS s WHERE txn = scores.txn)
+"""
+# After `SET id = id + 1, code = code + 1`, a key can have the same code in another row. The other
+# values then show a way from a deleted row to an inserted one.
+_FIND_STAYED = f"""
+    INSERT INTO stayed SELECT target, txn FROM distinctive JOIN scores USING (txn, n)
+    WHERE source AND target AND (n < 0 OR is_proven) GROUP BY target
+    HAVING max(n < 0 AND source = target) OR 2 * sum(source = target) >= count(*);
+
+    DELETE FROM stayed WHERE txn IN (
+        SELECT txn FROM distinctive JOIN examined USING (txn)
+        WHERE size < {MANY} AND target IN (SELECT id FROM stayed)
+            AND source NOT IN (SELECT id FROM stayed)
+        UNION SELECT txn FROM (
+            SELECT txn, n, count(*) AS passed FROM distinctive WHERE source != target
+            GROUP BY txn, n HAVING max(to_update > from_update) AND max(from_update > to_update)
+        ) JOIN (
+            SELECT txn, n, count(*) AS changed FROM occurrences
+            WHERE is_update AND target IS NULL GROUP BY txn, n
+        ) USING (txn, n) WHERE 2 * passed > changed
+    );
+
+    DELETE FROM distinctive
+    WHERE source IN (SELECT id FROM stayed) OR target IN (SELECT id FROM stayed)
+"""
+_FIND_PAIRS = f"""
+    INSERT INTO pairs SELECT source, target, max(n < 0 OR is_proven)
+    FROM distinctive JOIN scores USING (txn, n) WHERE source != target AND is_best
+    GROUP BY source, target;
+
+    INSERT OR IGNORE INTO pairs SELECT source, target, 0 FROM distinctive JOIN examined USING (txn)
+    WHERE source != target AND (
+        size < {MANY} OR source NOT IN (SELECT source FROM pairs WHERE identifies)
+        AND target NOT IN (SELECT target FROM pairs WHERE identifies)
+    );
+
+    INSERT INTO unrelated SELECT coalesce(source, target) FROM distinctive
+    JOIN scores USING (txn, n) WHERE is_best AND is_proven AND NOT from_update AND NOT to_update
+    EXCEPT SELECT source FROM pairs EXCEPT SELECT target FROM pairs
+"""
+
+
+def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
+    """Fill `stayed`, `pairs` and `unrelated` for the `examined` transactions."""
+    database = writes.database
+    if not database.execute("SELECT 1 FROM examined").fetchone():
+        return
+    database.executemany("INSERT INTO occurrences VALUES (?, ?, ?, ?, ?, ?)", _occurrences(writes))
+    database.executescript(f"{_SCORE}; {_FIND_STAYED}")
+    if not is_net:
+        database.executescript(_FIND_PAIRS)
+
+
+def digest(*parts: object) -> bytes:
+    """Return a short value that is equal only for equal parts."""
+    return blake2b(repr(parts).encode(), digest_size=16).digest()
+
+
+def _occurrences(writes: TableWrites) -> Iterator[tuple[object, ...]]:
+    indexes = writes.sql.unique_indexes()
+    parts = [*enumerate(indexes, -len(indexes))]
+    parts += ((n, [n]) for n in writes.sql.content if [n] not in indexes)
+    for before, after, (id, txn) in writes.decoded(_WRITES):
+        for n, columns in parts:
+            old, new = ([row[each] for each in columns] if row else [] for row in (before, after))
+            sides = [(old, id, id)] if old == new else [(old, id, None), (new, None, id)]
+            for values, source, target in sides:
+                if values and NULL not in values:
+                    yield txn, n, digest(values), source, target, bool(before and after)
