@@ -1,16 +1,16 @@
-"""Runs the statements of an undo in small transactions, while other clients keep writing.
+"""Runs the statements of an undo in short transactions, while other clients keep writing.
 
-A transaction first locks its rows without waiting, so it causes no deadlock with another client.
-If a row is locked, the batch is split, and only a single group waits. A statement that finds other
-values than expected is a conflict, and leaves its entire group alone. A group that meets a
-duplicate value is tried again after the others, which may free that value.
+A transaction takes further groups until its time is up. If it meets a lock, it is rolled back, and
+a smaller one queues for that lock. A statement that finds other values than expected is a conflict,
+and leaves its entire group alone. A group is tried again after the others if it meets a lasting
+lock, or a duplicate value, which the others may free.
 """
 
 from __future__ import annotations
 
-import contextlib
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import count, groupby
+from itertools import count
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,10 +18,21 @@ from msgspec.structs import replace
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
+from bkctl.history.undo.locks import LockedError, Locks, lock_of, running
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import RESET_SETTINGS, Action, Conflict, Group, Plan, Step
+from bkctl.history.undo.steps import Action, Conflict, Group, Plan, Step
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
+
+_TRANSACTION_SECONDS = 0.05
+# The first parent stays locked while the others are checked.
+_MOST_GUARDS = 8
+# The groups that are locked in one statement, and so run before the clock is read again.
+_MOST_AT_ONCE = 16
+_GROUPS_AFTER_LOCK = 4
+_MOST_PAUSE_SECONDS = 1.0
+# The undo fails once locks have cost this much time without any progress.
+_PATIENCE_SECONDS, _LEAST_LOSS_SECONDS = 250.0, 0.25
 
 _DUPLICATE = 1062
 # Lock wait timeout, deadlock, NOWAIT, schema change, retryable error, write conflict.
@@ -34,6 +45,8 @@ _TOO_LARGE = frozenset({8004, 8175})
 _INCONSISTENT = frozenset({8133, 8134, 8138, 8139, 8140, 8141})
 _ATTEMPTS = 5
 _OTHER_VALUES = "TiDB would store other values than the row had, such as in a generated column"
+_LARGE_GROUP = "its group is too large for one transaction"
+_WRONG_ENTRIES = "its index entries do not match its values"
 _SET_BACK = (
     "the row has its old values again, but the source does not show who wrote them; if an earlier "
     "undo did, --pd shows that"
@@ -55,35 +68,42 @@ class Applier:
         self._sql, self._plan, self._advance = sql, plan, advance
         self._finished = 0
         self._is_last_pass = False
+        self._most_groups = _MOST_AT_ONCE
+        self._lasting_locks: set[str] = set()
+        self._setbacks, self._lost_seconds = 0, 0.0
 
     def run(self) -> None:
         """Run all statements. After an error, the committed transactions remain."""
         for number in count():
             finished = self._finished
+            self._lasting_locks.clear()
             # Shifted values of an expression index can be reverted only in one direction.
             for batch in self._plan.batches(backward=number % 2 == 1):
-                self._run_batch(batch)
-            if self._is_last_pass:
+                self._run_batch(sorted(batch, key=self._guards_of) if batch[1:] else batch)
+            if next(self._plan.groups(), None) is None:
                 return
-            self._is_last_pass = self._finished == finished
+            self._is_last_pass = self._finished == finished and not self._lasting_locks
 
     def run_atomically(self) -> None:
         """Run all statements in one transaction, or none if any of them meets a conflict."""
         self._is_last_pass = True
-        attempt = 1
+        attempt, awaited = 1, None
         while True:
+            started = time.monotonic()
             try:
-                failures, rows = self._try_transaction(self._plan.groups(), waits=True)
+                failures = self._try_transaction(None, awaited)
+            except LockedError as e:
+                self._give_way(e, time.monotonic() - started)
+                awaited = e.step
+                continue
             except StatementRejectedError as e:
                 if e.code not in _TRANSIENT or attempt == _ATTEMPTS:
                     raise
                 attempt += 1
                 continue
             if not failures:
-                self._advance(rows)
-                for batch in self._plan.batches():
-                    self._plan.remove(batch)
                 return
+            awaited = None
             for group, failure in failures.items():
                 self._examine(group, failure)
             if not self._plan.is_exact:
@@ -100,59 +120,111 @@ class Applier:
                 self._plan.remaining.append((table, damage))
         self._plan.reloads.clear()
 
-    def _run_batch(self, groups: Sequence[Group], attempt: int = 1) -> None:
-        try:
-            while groups:
-                waits = len(groups) == 1 and (groups[0].size == 1 or attempt > 1)
-                failures, rows = self._try_transaction(groups, waits=waits)
-                if not failures:
-                    self._finish(groups, rows)
-                    return
-                for group, failure in failures.items():
-                    self._examine(group, failure)
-                groups = [each for each in groups if each not in failures]
-        except StatementRejectedError as e:
-            if e.code not in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or attempt == _ATTEMPTS:
-                raise
-            if len(groups) > 1:
-                self._run_batch(groups[: len(groups) // 2])
-                self._run_batch(groups[len(groups) // 2 :])
-            elif e.code in _TOO_LARGE:
-                self._leave_alone(groups[0], f"its group is too large for one transaction ({e})")
-            elif e.code in _INCONSISTENT:
-                self._leave_alone(groups[0], f"its index entries do not match its values ({e})")
-            else:
-                self._run_batch(groups, attempt + 1)
+    def _guards_of(self, group: Group) -> list[str]:
+        """Return a key that sorts the children of the same parents into one transaction."""
+        steps = self._plan.steps([group] if group.has_checks else [])
+        return [each.check for each in steps if each.action is Action.GUARD]
+
+    def _run_batch(self, groups: list[Group]) -> None:
+        """Finish the groups, except those that are left for the next pass."""
+        attempt, awaited = 1, None
+        while groups:
+            offered = groups[: self._most_groups]
+            started, finished = time.monotonic(), self._finished
+            try:
+                failures = self._try_transaction(offered, awaited)
+            except LockedError as e:
+                groups, awaited = self._after_lock(groups, e, time.monotonic() - started)
+                continue
+            except StatementRejectedError as e:
+                if e.code not in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or attempt == _ATTEMPTS:
+                    raise
+                if len(offered) > 1:
+                    self._most_groups = len(offered) // 2
+                    continue
+                if e.code in _TRANSIENT:
+                    attempt += 1
+                    continue
+                failures = {}
+                reason = _LARGE_GROUP if e.code in _TOO_LARGE else _WRONG_ENTRIES
+                self._leave_alone(groups[0], f"{reason} ({e})")
+            done = self._finished - finished
+            if done == self._most_groups and awaited is None:
+                self._most_groups *= 2
+            attempt, awaited = 1, None
+            groups = [each for each in groups[done:] if each not in failures]
+            for group, failure in failures.items():
+                self._examine(group, failure)
+
+    def _after_lock(
+        self, groups: Sequence[Group], error: LockedError, seconds: float
+    ) -> tuple[list[Group], Step | None]:
+        """Return the groups to continue with, and the step of the first one to queue for."""
+        lock, pages = lock_of(error.step), self._plan.pages(groups)
+        blocked = {group: None for page in pages for group, step in page if lock_of(step) == lock}
+        others = [each for each in groups if each not in blocked]
+        if lock in self._lasting_locks:
+            return others, None
+        self._give_way(error, seconds)
+        if error.is_lasting:
+            self._lasting_locks.add(lock)
+            return others, None
+        self._most_groups = min(self._most_groups, _GROUPS_AFTER_LOCK)
+        return [*blocked, *others], error.step
+
+    def _give_way(self, error: LockedError, seconds: float) -> None:
+        """Pause after a transaction that has met a lock, or raise `error` if that does not end."""
+        self._setbacks += 1
+        self._lost_seconds += max(seconds + _pause(seconds), _LEAST_LOSS_SECONDS)
+        if self._lost_seconds > _PATIENCE_SECONDS and self._setbacks >= _ATTEMPTS:
+            raise error
 
     def _try_transaction(
-        self, groups: Iterable[Group], *, waits: bool
-    ) -> tuple[dict[Group, _Failure], int]:
-        """Commit all statements, or none. Return the groups that failed, and the number of rows.
+        self, offered: Sequence[Group] | None, awaited: Step | None
+    ) -> dict[Group, _Failure]:
+        """Finish the first of the `offered` groups, or the entire plan for None, in one commit.
 
-        A commit would record a lock on a row that a statement did not change, which could look like
-        a write to the next undo.
+        If any groups fail, commit nothing, and return them. A commit would record a lock on a row
+        that a statement did not change, which could look like a write to the next undo.
         """
-        failures: dict[Group, _Failure] = {}
-        rows = 0
+        taken, rows = list[Group](), 0
         with self._sql.transaction() as transaction:
-            for page in self._plan.pages(groups):
-                if not waits:
-                    _lock(transaction, (step for _, step in page))
-                for group, step in page:
-                    rows += bool(step.outcome)
-                    if group not in failures and (failure := _run(transaction, step)):
-                        failures[group] = failure
-                if failures:
-                    return failures, 0
+            locks = Locks(transaction, self._plan.database)
+            if awaited is not None:
+                locks.wait_for(awaited)
+            for part in [None] if offered is None else _in_time(offered, locks):
+                taken += part or ()
+                for page in self._pages(part):
+                    locks.add([step for _, step in page])
+                    rows += sum(bool(step.outcome) for _, step in page)
+                if self._setbacks > 2 and len(taken) <= 1:
+                    # A large group would otherwise lose its work again and again at the very end.
+                    locks.check_guards()
+                for page in self._pages(part):
+                    if failures := _run_page(transaction, page):
+                        return failures
             transaction.run(MARK)
+            unguarded = locks.seconds if awaited is None else 0
+            if not locks.check_guards():
+                steps = (each for page in self._pages(taken) for each in page)
+                failed = ((group, step) for group, step in steps if locks.has_failed(step))
+                return {group: _Failure(step, is_inexact=True) for group, step in failed}
             transaction.commit()
-        return failures, rows
+        for batch in [taken] if taken else self._plan.batches():
+            self._finish(batch, 0)
+        self._advance(rows)
+        if taken and locks.guards:  # the next transaction can need the same parents
+            _pause(locks.seconds - unguarded)
+        return {}
+
+    def _pages(self, groups: Sequence[Group] | None) -> Iterator[list[tuple[Group, Step]]]:
+        return self._plan.pages(groups or self._plan.groups())
 
     def _examine(self, group: Group, failure: _Failure) -> None:
         """Find out why a statement had no effect, and record that unless it is tried again."""
         step, error = failure.step, failure.error
         columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
-        with self._sql.transaction() as transaction, _settings(transaction, step):
+        with self._sql.transaction() as transaction, running(transaction, step):
             found = transaction.rows(
                 f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
             )
@@ -203,19 +275,47 @@ class Applier:
     def _finish(self, groups: Sequence[Group], rows: int) -> None:
         self._plan.remove(groups)
         self._finished += len(groups)
+        self._setbacks, self._lost_seconds = 0, 0.0
         self._advance(rows)
 
 
-def _lock(transaction: SqlTransaction, steps: Iterable[Step]) -> None:
-    existing = sorted((each.source, each.row) for each in steps if each.action < Action.INSERT)
-    for source, own in groupby(existing, lambda each: each[0]):
-        rows = " OR ".join(row for _, row in own)
-        transaction.run(f"SELECT 1 FROM {source} WHERE {rows} FOR UPDATE NOWAIT")
+def _in_time(groups: Sequence[Group], locks: Locks) -> Iterator[Sequence[Group]]:
+    """Yield the first group, and then as many as the transaction has time for, a few at once."""
+    start, stop, size = 0, 1, groups[0].size
+    while start < stop:
+        yield groups[start:stop]
+        # A guard takes about as long as a statement.
+        seconds = locks.seconds * (1 + locks.guards / size)
+        used = max(seconds / _TRANSACTION_SECONDS, locks.guards / _MOST_GUARDS)
+        start = stop
+        done = size
+        for group in groups[start : start + min(start, _MOST_AT_ONCE)]:
+            if used * (size + group.size) > done:
+                break
+            stop, size = stop + 1, size + group.size
+
+
+def _pause(seconds: float) -> float:
+    """Leave the locks to other clients for as long as they were held, and return that time."""
+    seconds = min(seconds, _MOST_PAUSE_SECONDS)
+    time.sleep(seconds)
+    return seconds
+
+
+def _run_page(
+    transaction: SqlTransaction, page: Iterable[tuple[Group, Step]]
+) -> dict[Group, _Failure]:
+    failures: dict[Group, _Failure] = {}
+    for group, step in page:
+        is_due = step.action is not Action.GUARD and group not in failures
+        if is_due and (failure := _run(transaction, step)):
+            failures[group] = failure
+    return failures
 
 
 def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
     try:
-        with _settings(transaction, step):
+        with running(transaction, step):
             if step.statement and not transaction.run(step.statement):
                 return _Failure(step)
             if step.check and not transaction.rows(step.check):
@@ -225,21 +325,6 @@ def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
         if e.code != _DUPLICATE and e.code not in _INVALID_VALUE:
             raise
         return _Failure(step, e)
-
-
-@contextlib.contextmanager
-def _settings(transaction: SqlTransaction, step: Step) -> Iterator[None]:
-    """Apply a step's settings during the block. Any error but a rejection ends the session."""
-    if not step.settings:
-        yield
-        return
-    try:
-        transaction.run(step.prelude)
-        yield
-    except StatementRejectedError:
-        transaction.run(RESET_SETTINGS)
-        raise
-    transaction.run(RESET_SETTINGS)
 
 
 def _literal(value: bytes | None) -> str:

@@ -1,0 +1,155 @@
+"""Takes the locks of an undo's transaction, so that other clients wait as little as possible.
+
+A transaction waits only for its first lock. If it cannot get another one, it is rolled back, which
+ends any deadlock before TiDB would choose a victim. Guards lock parent rows, which the application
+needs for each child that it writes, so they run once each, just before the commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sqlite3
+import time
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
+
+import msgspec
+
+from bkctl.history.undo.steps import RESET_SETTINGS, Action, Step
+from bkctl.tikv.sql import SqlTransaction, StatementRejectedError
+
+LOCK_SETTINGS = "SET SESSION innodb_lock_wait_timeout = 1"
+"""The shortest timeout that TiDB allows. A statement has no NOWAIT for its unique values."""
+
+_TIMEOUT, _DEADLOCK, _NOWAIT = 1205, 1213, 3572
+_LOCK_CLAUSE = re.compile(r" FOR UPDATE(?=\)?$)")
+# A lock is asked for again for a share of the time that a rollback would waste.
+_POLL_SHARE, _MOST_POLL_SECONDS, _POLL_PAUSE_SECONDS = 0.25, 1.0, 0.001
+
+
+class LockedError(StatementRejectedError):
+    """Another client holds a lock that `step` needs; for a second or more if it `is_lasting`."""
+
+    def __init__(self, error: StatementRejectedError, step: Step) -> None:
+        super().__init__(f"{error}, for {step.table} where {step.row}", error.code)
+        self.step, self.is_lasting = step, error.code == _TIMEOUT
+
+
+class Locks:
+    """The locks of one transaction. Its methods raise LockedError if they do not get one.
+
+    `guards` is the number of different guards so far, which are kept in the scratch `database`.
+    """
+
+    def __init__(self, transaction: SqlTransaction, database: sqlite3.Connection) -> None:
+        self._transaction, self._database = transaction, database
+        self._since = time.monotonic()
+        self.guards = 0
+        database.execute(
+            "CREATE TABLE IF NOT EXISTS due_guards (name PRIMARY KEY, uses, has_failed, step)"
+        )
+        database.execute("DELETE FROM due_guards")
+
+    @property
+    def seconds(self) -> float:
+        """How long the transaction has held locks."""
+        return time.monotonic() - self._since
+
+    def wait_for(self, step: Step) -> None:
+        """Queue for a step's lock, which must be the transaction's first."""
+        with running(self._transaction, step):
+            self._transaction.rows(lock_of(step))
+        self._since = time.monotonic()
+
+    def add(self, steps: Sequence[Step]) -> None:
+        """Lock the keys that some steps write, and note their guards."""
+        run, written = self._database.execute, {}
+        for step in steps:
+            if step.action is Action.GUARD:
+                name = _name_of(step)
+                if not run("UPDATE due_guards SET uses = uses + 1 WHERE name = ?", name).rowcount:
+                    stored = msgspec.msgpack.encode(step)
+                    run("INSERT INTO due_guards VALUES (?, 1, 0, ?)", (*name, stored))
+                    self.guards += 1
+            # No other client asks for the row ID of a row that does not exist.
+            elif step.action is not Action.INSERT or not step.row.startswith("_tidb_rowid"):
+                written[step.source, step.row] = step
+        for _, own in groupby((written[key] for key in sorted(written)), attrgetter("source")):
+            self._lock_rows(list(own))
+
+    def check_guards(self) -> bool:
+        """Run the guards, and return whether all pass. The busiest parents are locked last."""
+        run, have_passed = self._database.execute, True
+        with contextlib.closing(run("SELECT step FROM due_guards ORDER BY uses, rowid")) as rows:
+            for (stored,) in rows:
+                step = msgspec.msgpack.decode(stored, type=Step)
+                has_failed = not self._take(step)
+                have_passed &= not has_failed
+                query = "UPDATE due_guards SET has_failed = ? WHERE name = ?"
+                run(query, (has_failed, *_name_of(step)))
+        return have_passed
+
+    def has_failed(self, step: Step) -> bool:
+        """Return whether a step is a guard that `check_guards` has not passed."""
+        query = "SELECT 1 FROM due_guards WHERE name = ? AND has_failed"
+        return bool(self._database.execute(query, _name_of(step)).fetchone())
+
+    def _lock_rows(self, steps: Sequence[Step]) -> None:
+        """Lock rows of one table in one statement, or else search for the one that is locked."""
+        if len(steps) == 1:
+            self._take(steps[0])
+            return
+        rows = " OR ".join(each.row for each in steps)
+        try:
+            self._transaction.run(f"SELECT 1 FROM {steps[0].source} WHERE {rows} FOR UPDATE NOWAIT")
+        except StatementRejectedError as e:
+            if e.code != _NOWAIT:
+                raise
+            self._lock_rows(steps[: len(steps) // 2])
+            self._lock_rows(steps[len(steps) // 2 :])
+
+    def _take(self, step: Step) -> bool:
+        """Take a step's lock without queueing for it, and return whether its query finds a row."""
+        query = _LOCK_CLAUSE.sub(r"\g<0> NOWAIT", lock_of(step))
+        deadline = time.monotonic() + min(_POLL_SHARE * self.seconds, _MOST_POLL_SECONDS)
+        while True:
+            try:
+                with running(self._transaction, step):
+                    return bool(self._transaction.rows(query))
+            except LockedError as e:
+                if e.code != _NOWAIT or time.monotonic() >= deadline:
+                    raise
+            time.sleep(_POLL_PAUSE_SECONDS)
+
+
+def lock_of(step: Step) -> str:
+    """Return the query that takes a step's lock."""
+    if step.action is Action.GUARD:
+        return step.check
+    return f"SELECT 1 FROM {step.source} WHERE {step.row} FOR UPDATE"
+
+
+@contextlib.contextmanager
+def running(transaction: SqlTransaction, step: Step) -> Iterator[None]:
+    """Apply a step's settings during the block, and raise LockedError if it meets a lock.
+
+    Any error but a rejection ends the session, and with it the settings.
+    """
+    try:
+        if step.settings:
+            transaction.run(step.prelude)
+        yield
+    except StatementRejectedError as e:
+        if step.settings:
+            transaction.run(RESET_SETTINGS)
+        if e.code in (_TIMEOUT, _DEADLOCK, _NOWAIT):
+            raise LockedError(e, step) from None
+        raise
+    if step.settings:
+        transaction.run(RESET_SETTINGS)
+
+
+def _name_of(guard: Step) -> tuple[str]:
+    return (guard.prelude + guard.check,)
