@@ -12,7 +12,7 @@ import contextlib
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
@@ -65,7 +65,7 @@ class GcHold:
 
     def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
         self._cluster, self._seconds, self._notify = cluster, seconds, notify
-        self._service = f"bkctl-{uuid.uuid4()}"
+        self._service, self._least_ttl = f"bkctl-{uuid.uuid4()}", 0
         self._window = (0, 0)
         self._point, self._held_until = 0, 0.0
         self._is_reserved = self._has_begun = self._is_set = self._is_from_start = False
@@ -82,6 +82,10 @@ class GcHold:
     def is_set(self) -> bool:
         """Whether PD has accepted the safe point for the time range that `begin` was given."""
         return self._is_set
+
+    @property
+    def _ttl(self) -> int:
+        return max(HELD_SECONDS, self._least_ttl)
 
     def protects(self, ts: int) -> bool:
         """Return whether PD has accepted a safe point at or before `ts`, even by `reserve`."""
@@ -105,13 +109,15 @@ class GcHold:
             try:
                 self._pd.hold_gc(self._service, self._point, self._seconds)
             except ClusterError as e:
+                if 0 < self._seconds <= self._least_ttl:
+                    return  # the last renewal had this TTL
                 self._notify(
                     "cannot extend the service GC safe point to --gc-ttl, so it expires within "
                     f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
                     f"backup needs: {e}. Check that PD is reachable at --pd"
                     if self._seconds
                     else "cannot remove the service GC safe point, which expires in "
-                    f"{HELD_SECONDS} s: {e}"
+                    f"{self._ttl} s: {e}"
                 )
 
     def reserve(self, timestamps: Iterable[int]) -> int:
@@ -185,6 +191,21 @@ class GcHold:
         self._keep_renewing()
         return self._is_from_start
 
+    @contextlib.contextmanager
+    def handed_over(self, service: str, seconds: int) -> Iterator[GcHold]:
+        """Yield a second hold of the same versions, which replaces any other one named `service`.
+
+        It lasts for `seconds` after the block, and also if the process is killed.
+        """
+        with GcHold(self._cluster, seconds, self._notify) as heir:
+            heir._service, heir._least_ttl = service, seconds
+            heir.begin(0, *self._window)
+            yield heir
+
+    def discard(self) -> None:
+        """Have the safe point removed as soon as the `with` statement ends."""
+        self._seconds = 0
+
     def _connect(self) -> PdClient:
         from bkctl.tikv.pd import PdClient
 
@@ -232,13 +253,11 @@ class GcHold:
         self._point = max(self._point, self._window[1] - 1)
 
     def _hold(self) -> None:
-        """Set or renew the safe point for `HELD_SECONDS`; raise UsageError if GC has passed it."""
+        """Set or renew the safe point; raise UsageError if GC has passed it."""
         assert self._pd is not None
         with self._lock:
             requested_at = time.monotonic()
-            while (
-                found := self._pd.hold_gc(self._service, self._point, HELD_SECONDS)
-            ) > self._point:
+            while (found := self._pd.hold_gc(self._service, self._point, self._ttl)) > self._point:
                 check_gc_safe_point(found, *self._window)
                 self._point = found  # exactly at the start of the time range: nothing is lost
             self._held_until = requested_at + HELD_SECONDS - _MARGIN_SECONDS

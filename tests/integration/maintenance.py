@@ -7,6 +7,7 @@ from datetime import datetime, timezone
 import grpc
 
 from bkctl.codec.varint import encode_uvarint
+from bkctl.tikv.pd import PdClient
 from tests.integration.cluster import Cluster
 
 _KV_DB, _FORCE_BOTTOMMOST = 1, 1
@@ -20,17 +21,18 @@ def compact(cluster: Cluster) -> None:
             _call(cluster.address(name), "/debugpb.Debug/Compact", request)
 
 
-def collect_garbage(cluster: Cluster) -> None:
-    """Move the GC safe point to now as TiDB does, and wait until TiKV has removed old versions.
+def advance_safe_point(cluster: Cluster, *, obeys_holds: bool = False) -> int:
+    """Move the GC safe point to now, or to the oldest service's, as TiDB does. Return it.
 
     TiDB itself accepts no `tidb_gc_life_time` below ten minutes.
     """
     with cluster.sql() as sql:
-        for value in ("first", "second"):
-            sql.run("REPLACE INTO shop.tickets (id, note) VALUES (1, %s)", value)
-        # A safe point is a whole millisecond, which must be after these commits.
+        # A safe point is a whole millisecond, which must be after the last commits.
         ts = ((sql.tso() >> 18) + 1) << 18
         cluster.wait_for("the next millisecond", lambda: sql.tso() > ts)
+        if obeys_holds:
+            with PdClient(cluster.pd) as pd:
+                ts = pd.hold_gc("gc_worker", ts, (1 << 63) - 1)
         moment = datetime.fromtimestamp((ts >> 18) / 1000, timezone.utc)
         text = moment.strftime("%Y%m%d-%H:%M:%S.%f")[:-3] + " +0000"
         sql.run(
@@ -39,6 +41,15 @@ def collect_garbage(cluster: Cluster) -> None:
         )
     header = _message({1: cluster.ask_pd("cluster")["id"]})
     _call(cluster.pd, "/pdpb.PD/UpdateGCSafePoint", _message({1: header, 2: ts}))
+    return ts
+
+
+def collect_garbage(cluster: Cluster) -> None:
+    """Move the GC safe point to now, and wait until TiKV has removed old versions."""
+    with cluster.sql() as sql:
+        for value in ("first", "second"):
+            sql.run("REPLACE INTO shop.tickets (id, note) VALUES (1, %s)", value)
+    advance_safe_point(cluster)
 
     def has_one_version() -> bool:
         compact(cluster)  # TiKV's GC is a compaction filter.

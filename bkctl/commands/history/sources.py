@@ -23,7 +23,8 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
-from bkctl.errors import GcPassedError, UsageError
+from bkctl.errors import BkctlError, GcPassedError, UsageError
+from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
 from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
@@ -31,11 +32,14 @@ if TYPE_CHECKING:
 
     from bkctl.history.model import History
     from bkctl.history.sources.cluster import ClusterHistory
+    from bkctl.history.sources.stores import StoreHistory
     from bkctl.repository.log.backup import LogBackup
     from bkctl.source.model.request import SourceRequest
 
 # TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
 _LONGEST_TRANSACTION = compose(24 * 3600 * 1000)
+# By default, the safe point advances by ten minutes at a time. This is two such rounds.
+_NEAR_SAFE_POINT = compose(20 * 60 * 1000)
 
 
 class HistorySources(OptionGroup, frozen=True):
@@ -90,7 +94,7 @@ def open_history(
     """
     sources = _without_overridden(sources)
     with contextlib.ExitStack() as stack:
-        first, remedy = start_ts, "specify a repository with an older backup that the log continues"
+        first = start_ts
         while True:
             try:
                 history = stack.enter_context(_open_source(sources, first, end_ts, rules))
@@ -99,7 +103,6 @@ def open_history(
                 if e.safe_point is None or e.safe_point > _latest_start(start_ts, end_ts):
                     raise
                 first = e.safe_point
-                remedy = "that is the GC safe point, so read a log backup with --storage and --log"
                 if isinstance(start_ts, TransactionStart):
                     notify(
                         Routine(
@@ -108,13 +111,58 @@ def open_history(
                     )
         try:
             yield history
-        except TransactionNotFoundError as e:
-            if not isinstance(start_ts, TransactionStart) or e.oldest >= history.start_ts:
-                raise
-            raise UsageError(
-                f"{e}. Transaction {e.oldest} may have been committed before the source starts at "
-                f"{format_ts(history.start_ts)}; {remedy}"
-            ) from None
+        except BkctlError as e:
+            is_by_id = isinstance(start_ts, TransactionStart)
+            if is_by_id and isinstance(e, TransactionNotFoundError) and e.oldest < history.start_ts:
+                raise _before_source(e, history.start_ts, is_gc=first > start_ts) from None
+            if not isinstance(e, GcPassedError):
+                _warn_near_safe_point(history)
+            raise
+
+
+def reads_stores(sources: HistorySources) -> bool:
+    """Return whether the options select the stores' data directories."""
+    sources = _without_overridden(sources)
+    return bool(sources.db or (sources.hosts.topology and not sources.backups.storage))
+
+
+@contextlib.contextmanager
+def open_remains(sources: HistorySources, start_ts: int, safe_point: int) -> Iterator[StoreHistory]:
+    """Yield what the stores have left since `start_ts`, although GC has reached `safe_point`."""
+    sources = _without_overridden(sources)
+    with contextlib.ExitStack() as stack:
+        while True:
+            try:
+                opened = _store_history(sources, int(start_ts), None, safe_point)
+                history = stack.enter_context(opened)
+                break
+            except GcPassedError as e:
+                if e.safe_point is None or e.safe_point <= safe_point:
+                    raise
+                safe_point = e.safe_point
+        yield history
+
+
+def _before_source(missing: TransactionNotFoundError, start_ts: int, *, is_gc: bool) -> UsageError:
+    """Return the error for a missing transaction that began before the source's `start_ts`."""
+    cause = (
+        f"{missing}. Transaction {missing.oldest} may have been committed before the source starts "
+        f"at {format_ts(start_ts)}"
+    )
+    if not is_gc:
+        return UsageError(
+            f"{cause}; specify a repository with an older backup that the log continues"
+        )
+    error = GcPassedError(f"{STOP_GC}. {cause}; that is the GC safe point, so {OLDER_SOURCES}")
+    error.safe_point = start_ts
+    return error
+
+
+def _warn_near_safe_point(history: History) -> None:
+    """Say how to stop GC if it can pass the history before a failed command is repeated."""
+    point = history.gc.safe_point if isinstance(history, Collected) else None
+    if point and history.start_ts - point < _NEAR_SAFE_POINT:
+        notify(f"{STOP_GC}. Its safe point {format_ts(point)} is close to the selected changes")
 
 
 def _latest_start(start_ts: int, end_ts: int | None) -> int:
@@ -187,7 +235,9 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
 
 
 @contextlib.contextmanager
-def _store_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+def _store_history(
+    sources: HistorySources, start_ts: int, end_ts: int | None, intact_ts: int = 0
+) -> Iterator[StoreHistory]:
     from bkctl.history.sources.stores import store_history
     from bkctl.source.dispatch.local_executor import backup_workers
 
@@ -208,7 +258,7 @@ def _store_history(sources: HistorySources, start_ts: int, end_ts: int | None) -
     request = access.proving(_store_request(sources, end_ts))
     with (
         backup_workers(1) if remote is None else remote_workers(remote) as executor,
-        store_history(request, executor, start_ts, end_ts, notify) as history,
+        store_history(request, executor, start_ts, end_ts, notify, intact_ts) as history,
     ):
         yield history
 
@@ -330,9 +380,9 @@ def _after_log(
             history = stack.enter_context(_cluster_history(sources, start_ts, end_ts))
         except GcPassedError:
             raise GcPassedError(
-                f"{log.where}: the log backup ends at {format_ts(log.range.end_ts)}, and the "
-                f"cluster's GC safe point is past {format_ts(start_ts)}, so the changes in between "
-                "are unknown. Omit --pd to read only the log"
+                f"{STOP_GC}. {log.where}: the log backup ends at {format_ts(log.range.end_ts)}, "
+                f"and the cluster's GC safe point is past {format_ts(start_ts)}, so the changes in "
+                "between are unknown. Omit --pd to read only the log"
             ) from None
         if not log.is_of_cluster(history.cluster_id):
             raise UsageError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,11 +13,13 @@ import typer
 from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, only_if_given
 from bkctl.commands.history.selection import Selection
-from bkctl.commands.history.sources import HistorySources, open_history
+from bkctl.commands.history.sources import HistorySources, open_history, reads_stores
+from bkctl.commands.history.undo_hold import UndoHold
+from bkctl.commands.history.undo_remains import UNCERTAIN, plan_remains
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import ClusterError, GcPassedError, UsageError
 from bkctl.tikv.sql import SqlClient, SqlError
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log
@@ -24,6 +27,7 @@ from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page
 
 if TYPE_CHECKING:
+    from bkctl.history.model import History
     from bkctl.history.undo.steps import Plan
     from bkctl.tidb.table_filter import TableFilter
 
@@ -37,6 +41,9 @@ Without --apply, nothing is changed: the SQL is printed for review. With --apply
 transactions, and other clients can keep writing. Each statement checks the values that it expects.
 After an interruption, repeat the command.
 
+With a PD, a review holds GC back for an hour. If GC has already passed, a review from --db or
+--topology prints the rows that remain in the stores as uncertain; --apply never writes those.
+
 \b
 Example:
   bkctl undo --txn 463269003264000001 --pd 10.0.0.1:2379 >undo.sql
@@ -49,7 +56,8 @@ Example:
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
 4 transaction locks; 5 a backup is corrupt; 8 the undo leaves rows or tables
-alone, or damage remains, and lists that; 129/130/143 interrupted.
+alone, damage remains, or rows are uncertain, and it lists that;
+129/130/143 interrupted.
 """
 
 TiDb = Annotated[
@@ -102,8 +110,8 @@ def undo(
 ) -> None:
     """Run `bkctl undo`."""
     from bkctl.history.scratch import scratch_database
+    from bkctl.history.undo.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, Plan
-    from bkctl.ui.reports import undo as reports
 
     selection.checked_start()
     _check_options(ctx, selection, tidb, apply=apply)
@@ -111,41 +119,81 @@ def undo(
     with contextlib.ExitStack() as stack:
         sql = None
         if tidb is not None:
-            sql = stack.enter_context(SqlClient(login.server(tidb), SESSION_SETTINGS))
-        plan = Plan(stack.enter_context(scratch_database(sources.access.work_dir)))
-        title = _make_plan(
-            plan, sources, selection, wanted, sql, overwrite=overwrite, same_keys=same_keys
-        )
+            settings = *SESSION_SETTINGS, LOCK_SETTINGS
+            sql = stack.enter_context(SqlClient(login.server(tidb), settings))
+        hold, work_dir = UndoHold(selection, stack), sources.access.work_dir
+        fill = partial(_fill_plan, selection, wanted, sql, overwrite=overwrite, same_keys=same_keys)
+        plan, is_uncertain = Plan(stack.enter_context(scratch_database(work_dir))), False
+        try:
+            title = _plan_exactly(plan, sources, selection, fill, hold)
+        except GcPassedError as e:
+            if apply or e.safe_point is None or not reads_stores(sources):
+                raise
+            plan, is_uncertain = Plan(stack.enter_context(scratch_database(work_dir))), True
+            title = plan_remains(plan, sources, selection, fill, hold, e.safe_point)
         for note in plan.notes:
             log.warning("note", note)
         for table, reason in plan.left_out.items():
             log.warning("left_out", f"table {table}: it is left out, because {reason}")
-        if all_or_nothing and not plan.is_exact:
+        if all_or_nothing and not plan.is_exact and not is_uncertain:
             plan.withdraw()
         elif apply and sql is not None:
-            _apply(sql, plan, is_atomic=all_or_nothing)
-        for table, damage in plan.remaining:
-            log.warning("damage_remains", f"table {table}: {damage}")
-        if output.json:
-            reports.print_undo_json(plan)
-        elif apply:
-            reports.print_result(Page.of_stdout(), plan)
-        else:
-            reports.print_script(plan, title, is_atomic=all_or_nothing)
-            for line in reports.summary_lines(plan, is_applied=False):
-                log.info("summary", line)
-        if not plan.counts and not plan.left_out:
-            log.info("summary", "no selected row differs between the two times")
-        elif all_or_nothing and not plan.is_exact:
-            log.warning(
-                "note",
-                "nothing was changed, because not all rows can be reverted; see the reasons "
-                "above, and select fewer rows with --filter or --txn",
-            )
-        elif not apply:
-            log.info("summary", "nothing was changed; add --apply to run the statements")
-        if not plan.is_exact or plan.remaining:
+            try:
+                _apply(sql, plan, is_atomic=all_or_nothing)
+            except (ClusterError, KeyboardInterrupt):
+                hold.announce()
+                raise
+            if plan.is_exact:
+                hold.release()
+        _report(
+            plan,
+            title,
+            hold,
+            output,
+            apply=apply,
+            all_or_nothing=all_or_nothing,
+            is_uncertain=is_uncertain,
+        )
+        if is_uncertain or not plan.is_exact or plan.remaining:
             raise typer.Exit(_INCOMPLETE)
+
+
+def _report(
+    plan: Plan,
+    title: str,
+    hold: UndoHold,
+    output: Output,
+    *,
+    apply: bool,
+    all_or_nothing: bool,
+    is_uncertain: bool,
+) -> None:
+    from bkctl.ui.reports import undo as reports
+
+    for table, damage in plan.remaining:
+        log.warning("damage_remains", f"table {table}: {damage}")
+    holds = hold.announce()
+    if output.json:
+        reports.print_undo_json(plan, holds, is_uncertain=is_uncertain)
+    elif apply:
+        reports.print_result(Page.of_stdout(), plan)
+    else:
+        title += "".join(f"\nGC is held back until {until}" for _, until in holds)
+        reports.print_script(plan, title, is_atomic=all_or_nothing, is_uncertain=is_uncertain)
+        for line in reports.summary_lines(plan, is_applied=False):
+            log.info("summary", f"uncertain: {line}" if is_uncertain else line)
+    if is_uncertain:
+        log.warning("uncertain", f"nothing was changed. {UNCERTAIN}")
+    elif not plan.counts and not plan.left_out:
+        log.info("summary", "no selected row differs between the two times")
+    elif all_or_nothing and not plan.is_exact:
+        log.warning(
+            "note",
+            "nothing was changed, because not all rows can be reverted; see the reasons "
+            "above, and select fewer rows with --filter or --txn",
+        )
+    elif not apply:
+        log.info("summary", "nothing was changed; add --apply to run the statements")
 
 
 def _check_options(
@@ -167,21 +215,15 @@ def _check_options(
         )
 
 
-def _make_plan(
+def _plan_exactly(
     plan: Plan,
     sources: HistorySources,
     selection: Selection,
-    wanted: TableFilter | None,
-    sql: SqlClient | None,
-    *,
-    overwrite: bool,
-    same_keys: bool,
+    fill: Callable[[Plan, History], str],
+    hold: UndoHold,
 ) -> str:
-    """Fill `plan` from the history, and return a sentence that says what it reverts."""
+    """Fill `plan` from a complete history, and return its title."""
     from bkctl.history.sources.stores import StoreHistory
-    from bkctl.history.undo.live_table import LiveTables
-    from bkctl.history.undo.plan import plan_undo
-    from bkctl.history.undo.survey import UndoRequest
 
     start_ts, recently = selection.checked_start(), parse_timestamp("-10s")
     with contextlib.ExitStack() as stack:
@@ -192,26 +234,44 @@ def _make_plan(
             history = stack.enter_context(
                 open_history(sources, start_ts, selection.end_ts, selection.tables)
             )
-        end_ts = (
-            history.end_ts
-            if selection.end_ts is None
-            else fit_end(selection.end_ts, history.end_ts)
-        )
-        if end_ts > history.end_ts and not history.is_net:
-            raise UsageError(
-                f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
-                f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
-            )
-        request = UndoRequest(selection.txns, end_ts, overwrite, same_keys)
-        plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
-        plan.notes += history.notes
+        title = fill(plan, history)
         selection.check_found(plan.found_txns, history.end_ts)
+        hold.take_over(history)
     has_pd = history.has_pd if isinstance(history, StoreHistory) else sources.pd is not None
     if not has_pd or history.end_ts < recently:
         plan.notes.append(
             f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
             "if it left another value. With --pd, alone or with --log, all later writes are seen"
         )
+    return title
+
+
+def _fill_plan(
+    selection: Selection,
+    wanted: TableFilter | None,
+    sql: SqlClient | None,
+    plan: Plan,
+    history: History,
+    *,
+    overwrite: bool,
+    same_keys: bool,
+) -> str:
+    """Fill `plan` from the history, and return a sentence that says what it reverts."""
+    from bkctl.history.undo.live_table import LiveTables
+    from bkctl.history.undo.plan import plan_undo
+    from bkctl.history.undo.survey import UndoRequest
+
+    end_ts = (
+        history.end_ts if selection.end_ts is None else fit_end(selection.end_ts, history.end_ts)
+    )
+    if end_ts > history.end_ts and not history.is_net:
+        raise UsageError(
+            f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
+            f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
+        )
+    request = UndoRequest(selection.txns, end_ts, overwrite, same_keys)
+    plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
+    plan.notes += history.notes
     if selection.txns:
         noun = "transaction" if len(selection.txns) == 1 else "transactions"
         return f"Undo of {noun} {', '.join(map(str, sorted(selection.txns)))}"

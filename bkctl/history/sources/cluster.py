@@ -19,7 +19,7 @@ from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.cluster_scan import ClusterScan
-from bkctl.history.sources.safe_point import check_safe_point, hold_history
+from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
@@ -47,6 +47,7 @@ class ClusterHistory:
     """The versions that a running cluster has in the time range (`start_ts`, `end_ts`]."""
 
     is_net = False
+    gc = GcState()
 
     def __init__(
         self,
@@ -209,5 +210,6 @@ def cluster_history(
         with GcHold(OnlineCluster(endpoints, tls), 0, notify) as hold:
             hold_history(hold, pd.cluster_id, start_ts)
             history = ClusterHistory(pd, start_ts, end_ts, notes, notify, work_dir)
-            check_safe_point(history.tidb_safe_point(), start_ts)
+            history.gc = GcState(max(history.tidb_safe_point() or 0, pd.gc_safe_point()), hold)
+            check_safe_point(history.gc.safe_point, start_ts)
             yield history

@@ -14,6 +14,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import chain, groupby, repeat, starmap
 from operator import itemgetter
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ import msgspec
 
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
+from bkctl.history.sources.remains import fetch_remaining
 from bkctl.history.sources.write_records import Batch, Records, history_batches, visible_pairs
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
@@ -51,7 +53,10 @@ class HistoryTask(AllVersionsTask, frozen=True):
     """Writes the keys that have a version in (`start_ts`, `end_ts`].
 
     For a range with `takes_all`, it instead writes all keys as of `start_ts`, without versions.
+    If the stores `may_lack_values` because of GC, a missing value is written as an empty one.
     """
+
+    may_lack_values: bool = False
 
     def write_versions(
         self,
@@ -71,7 +76,10 @@ class HistoryTask(AllVersionsTask, frozen=True):
                 newest_ts = int(commits.max(initial=newest_ts, where=commits < MAX_TS))
                 yield keys, values
 
-        records = Records(writes(), scanner.long_values.fetch)
+        fetch = scanner.long_values.fetch
+        records = Records(
+            writes(), partial(fetch_remaining, fetch) if self.may_lack_values else fetch
+        )
         if brange.takes_all:
             pairs = visible_pairs(records, self.start_ts)
             found = _in_chunks((KeyHistory(key, value, []), value) for key, value in pairs)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from bkctl.history.model import HasGaps, History, KeyHistory, OmitsLocks, Schemas, Searching
+from bkctl.history.sources.safe_point import Collected, GcState
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
 
 
@@ -18,6 +19,7 @@ class JoinedHistory:
         assert earlier.end_ts == later.start_ts
         self._earlier, self._later = earlier, later
         self.start_ts, self.end_ts = earlier.start_ts, later.end_ts
+        self.gc = later.gc if isinstance(later, Collected) else GcState()
 
     @property
     def notes(self) -> Sequence[str]:

@@ -2,18 +2,42 @@
 
 from __future__ import annotations
 
+from typing import Protocol, runtime_checkable
+
+from msgspec import Struct
+
 from bkctl.codec.tso import format_ts
 from bkctl.errors import GcPassedError
 from bkctl.source.gc_hold import GcHold
+
+STOP_GC = "first stop GC with SET GLOBAL tidb_gc_enable = OFF, and turn it on when you are done"
+OLDER_SOURCES = (
+    "read a log backup with --storage and --log. Without one, bkctl undo with --db or --topology "
+    "and without --apply prints the uncertain rows that remain in the stores"
+)
+
+
+class GcState(Struct, frozen=True):
+    """The GC safe point of a source if it is known, and the hold if there is a PD."""
+
+    safe_point: int | None = None
+    hold: GcHold | None = None
+
+
+@runtime_checkable
+class Collected(Protocol):
+    """A history from which GC can remove versions."""
+
+    gc: GcState
 
 
 def check_safe_point(safe_point: int | None, start_ts: int) -> None:
     """Raise GcPassedError if GC may have removed versions that were current at `start_ts`."""
     if safe_point is not None and safe_point > start_ts:
         error = GcPassedError(
-            f"cannot read the changes since {format_ts(start_ts)}: the GC safe point is "
-            f"{safe_point} ({format_ts(safe_point)}), so older versions may have been removed. "
-            "Start at the safe point or later, or read a log backup with --storage and --log"
+            f"{STOP_GC}. The changes since {format_ts(start_ts)} cannot be read: the GC safe point "
+            f"is {safe_point} ({format_ts(safe_point)}), so older versions may have been removed. "
+            f"Start at the safe point or later, or {OLDER_SOURCES}"
         )
         error.safe_point = safe_point
         raise error

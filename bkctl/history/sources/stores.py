@@ -11,6 +11,7 @@ import contextlib
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 
@@ -21,10 +22,11 @@ from bkctl.cluster.stores import Stores
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, UsageError
-from bkctl.history.model import KeyHistory, Schemas
+from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.history_files import HistoryTask
 from bkctl.history.sources.portions import Portion, RecentPortions
-from bkctl.history.sources.safe_point import check_safe_point, hold_history
+from bkctl.history.sources.remains import remains_of, split_oldest
+from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
 from bkctl.history.sources.time_range import limit_end
 from bkctl.process.events import Listener
@@ -67,10 +69,12 @@ class _Scans(Listener):
 class StoreHistory:
     """The versions that TiKV stores have in the time range (`start_ts`, `end_ts`].
 
-    `has_pd` means that the cluster's PD has supplied the current time.
+    `has_pd` means that the cluster's PD has supplied the current time. Up to `intact_ts`, the
+    history has only the versions that GC has left.
     """
 
     is_net = False
+    gc = GcState()
 
     def __init__(
         self,
@@ -83,6 +87,7 @@ class StoreHistory:
         """Open the stores. An `end_ts` of None includes all commits of stopped stores."""
         settled = None if request.cluster is None else request.cluster.settled
         self.has_pd, self.start_ts = settled is not None, start_ts
+        self.intact_ts = request.scope.end_ts
         self.notes: list[str] = []
         self._request, self._context, self._output = request, context, output
         self._now = parse_timestamp("now") if settled is None else settled.ts
@@ -103,13 +108,22 @@ class StoreHistory:
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         def pairs(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
             found = self._read(KeyRange(start, end), takes_all=True)
-            return ((each.key, each.before or b"") for each in found)
+            return ((each.key, each.before) for each in found if each.before)
 
         reader = SchemaReader(pairs)
         return reader.databases, reader.all_tables(needed, keep_unreadable=True)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        return self._read(KeyRange(start, end), takes_all=False)
+        found = self._read(KeyRange(start, end), takes_all=False)
+        if self.intact_ts > self.start_ts:
+            return remains_of(found, self.start_ts, self.intact_ts)
+        return found
+
+    def without_past(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Version]]:
+        """Yield the keys and writes that `changed` omits, as GC may have removed the old value."""
+        for each in self._read(KeyRange(start, end), takes_all=False):
+            if oldest := split_oldest(each, self.intact_ts)[0]:
+                yield each.key, oldest
 
     def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         self._expected = [KeyRange(*each) for each in sorted(ranges) if each[1]]
@@ -236,9 +250,10 @@ class StoreHistory:
             (self._request.gc_safe_point, stored_safe_point(stores)),
         )
         safe_point = max((each for each in points if each is not None), default=None)
-        check_safe_point(safe_point, self.start_ts)
+        self.gc = GcState(safe_point, hold)
+        check_safe_point(safe_point, self.intact_ts)
         if hold is not None:
-            hold_history(hold, stores.ident.cluster_id, self.start_ts)
+            hold_history(hold, stores.ident.cluster_id, self.intact_ts)
         if safe_point is None and not (hold and hold.is_set):
             self._note(
                 "the stores record no GC safe point, so it is unknown whether GC has removed "
@@ -260,8 +275,10 @@ def _error_for(failure: RangeFailure) -> BkctlError:
     )
 
 
-def _history_task(task: BackupTask) -> BackupTask:
-    return HistoryTask(**asdict(replace(task, writes_checkpoints=False)))
+def _history_task(task: BackupTask, *, may_lack_values: bool) -> BackupTask:
+    return HistoryTask(
+        **asdict(replace(task, writes_checkpoints=False)), may_lack_values=may_lack_values
+    )
 
 
 @contextlib.contextmanager
@@ -271,18 +288,19 @@ def store_history(
     start_ts: int,
     end_ts: int | None,
     notify: Callable[[str], None],
+    intact_ts: int = 0,
 ) -> Iterator[StoreHistory]:
     """Yield the history in the stores of `request`, whose scope is ignored.
 
     An `end_ts` of None means now, which includes all commits of stopped stores. Raise GcPassedError
-    if GC has passed `start_ts`.
+    if GC has passed both `start_ts` and `intact_ts`.
     """
     if (cluster := request.cluster) is not None:
         settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=end_ts or start_ts)
         cluster = None if settled is None else replace(cluster, settled=settled)
     request = replace(
         request,
-        scope=Scope(start_ts),
+        scope=Scope(max(start_ts, intact_ts)),
         cluster=cluster,
         gc_hold=None if cluster is None else GcHold(cluster, 0, notify),
         resolve_locks=True,
@@ -291,9 +309,8 @@ def store_history(
     with holding_gc(request), PrivateFolder("bkctl-history-", request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
-            output = Output(
-                storage, spec, "changes", compression=Compression("lz4"), specify=_history_task
-            )
+            task = partial(_history_task, may_lack_values=intact_ts > start_ts)
+            output = Output(storage, spec, "changes", compression=Compression("lz4"), specify=task)
             history = StoreHistory(request, context, output, start_ts, end_ts)
             with contextlib.closing(history):
                 yield history

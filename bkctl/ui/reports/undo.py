@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
 import msgspec
@@ -24,6 +24,7 @@ _PLANNED = (
     "to overwrite",
 )
 _APPLIED = ("deleted", "updated", "inserted", "already reverted", "in conflict", "overwritten")
+_STATEMENT = ("table", "sql", "settings")
 _MAX_VALUE = 200
 
 
@@ -38,8 +39,11 @@ def summary_lines(plan: Plan, *, is_applied: bool) -> Iterator[str]:
         yield f"{table}: {', '.join(listed) or 'no row is reverted'}"
 
 
-def print_script(plan: Plan, title: str, *, is_atomic: bool) -> None:
-    """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them."""
+def print_script(plan: Plan, title: str, *, is_atomic: bool, is_uncertain: bool = False) -> None:
+    """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them.
+
+    Uncertain statements are comments too, so that nobody runs them unawares.
+    """
     sys.stdout.flush()
 
     def write(line: str) -> None:
@@ -48,8 +52,7 @@ def print_script(plan: Plan, title: str, *, is_atomic: bool) -> None:
     def comment(text: str) -> None:
         write(f"-- {printable(text)}")
 
-    comment(title)
-    for line in summary_lines(plan, is_applied=False):
+    for line in chain(title.splitlines(), summary_lines(plan, is_applied=False)):
         comment(line)
     for table, reason in plan.left_out.items():
         comment(f"{table} is left out: {reason}")
@@ -58,7 +61,7 @@ def print_script(plan: Plan, title: str, *, is_atomic: bool) -> None:
     for line in _row_lines(plan):
         comment(line)
     for statement in script(plan, is_atomic=is_atomic):
-        write(f"{statement};")
+        write(f"-- uncertain: {statement};" if is_uncertain else f"{statement};")
 
 
 def print_result(page: Page, plan: Plan) -> None:
@@ -69,7 +72,9 @@ def print_result(page: Page, plan: Plan) -> None:
         page.line(page.bold(line))
 
 
-def print_undo_json(plan: Plan) -> None:
+def print_undo_json(
+    plan: Plan, gc_holds: Sequence[tuple[str, str]] = (), *, is_uncertain: bool = False
+) -> None:
     """Print the row counts, the conflicts, and the statements that have not run."""
     tables = [(name, *(counts[each] for each in _OUTCOMES)) for name, counts in plan.counts.items()]
     conflicts = (
@@ -91,7 +96,9 @@ def print_undo_json(plan: Plan) -> None:
                 OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
             ),
             ("later_writes", OutputRows(("table", "row", "columns"), later_writes)),
-            ("statements", OutputRows(("table", "sql", "settings"), statements)),
+            ("statements", OutputRows(_STATEMENT, () if is_uncertain else statements)),
+            ("uncertain_statements", OutputRows(_STATEMENT, statements if is_uncertain else ())),
+            ("gc_holds", OutputRows(("service", "until"), gc_holds)),
         ]
     )
 
