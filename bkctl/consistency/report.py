@@ -27,6 +27,7 @@ class Skip(str, Enum):
     INCOMPLETE = "incomplete"
     UNKNOWN_SCHEMA = "unknown_schema"
     UNFINISHED_DDL = "unfinished_ddl"
+    UNFINISHED_RESTORE = "unfinished_restore"
     UNDECODABLE = "undecodable"
     MULTI_VALUED = "multi_valued"
     PARTIAL = "partial"

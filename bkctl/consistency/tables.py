@@ -21,6 +21,7 @@ from bkctl.consistency.value_hashes import has_sort_key
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.schema.counters import has_separate_counters
+from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, Column, Index, Table
 from bkctl.tidb.tablecodec import table_prefix
@@ -150,6 +151,9 @@ def _table(
         return None
     if document.get("state", PUBLIC) != PUBLIC:
         skip(Skipped(place, Skip.UNFINISHED_DDL))
+        return None
+    if TEMPORARY_SUFFIX.search(info.name):
+        skip(Skipped(place, Skip.UNFINISHED_RESTORE))
         return None
     model, unknown = _without_unknown_defaults(model)
     indexes = []

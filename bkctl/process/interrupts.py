@@ -59,6 +59,18 @@ def settling() -> Iterator[None]:
                 signal.raise_signal(signum)
 
 
+@contextlib.contextmanager
+def deferred() -> Iterator[None]:
+    """Deliver a termination signal only after the `with` block, which must be short."""
+    arrived: list[int] = []
+    try:
+        with handled_by(lambda signum, frame: arrived.append(signum)):
+            yield
+    finally:
+        if arrived:
+            signal.raise_signal(arrived[0])
+
+
 def unsettle() -> None:
     """Undo `settle`: let termination signals interrupt the next command that this process runs."""
     global _settled

@@ -92,7 +92,7 @@ def ask_pd(
 
 
 def send_to_pd(urls: str, method: str, path: str, content: bytes, tls: Tls | None = None) -> None:
-    """Send a JSON document to PD by HTTP POST or PUT, and ignore the body of the response.
+    """Send a POST, PUT or DELETE request to PD, and ignore the body of the response.
 
     The comma-separated addresses in `urls` are tried in order. Raise UsageError if all of them
     fail.

@@ -19,6 +19,7 @@ from itertools import dropwhile, groupby, takewhile
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
@@ -105,6 +106,14 @@ class TableFilter(Struct, frozen=True):
         digest = hashlib.sha256(ascii(rules).encode()).hexdigest()
         specified = (text for text in self.texts if not text.startswith(_HASH_COMMENT))
         return *specified, _HASH_COMMENT + digest
+
+    def case_sensitive(self) -> TableFilter:
+        """Return a filter with the same rules, in which the case of the names matters."""
+        rules = (
+            replace(e, database=re.compile(e.database.pattern), table=re.compile(e.table.pattern))
+            for e in self.rules
+        )
+        return replace(self, rules=tuple(rules))
 
     def takes(self, database: str, table: str) -> bool:
         """Return whether the filter selects a table; the last matching rule decides."""

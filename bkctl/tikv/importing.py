@@ -1,7 +1,8 @@
 """Ingest SST files into Regions: upload each file to every replica, then ask the leader to ingest.
 
 TiKV ingests a file only if the Region's epoch is the same as at the upload. If a response is lost,
-the step is repeated, which is safe because ingesting the same records again changes nothing.
+the step is repeated. That changes nothing in TiKV. TiFlash, however, keeps values in memory until
+their write records arrive, and exits at a duplicate, so both go into one request.
 
 No replica may be left out, even if its store is down. The Raft log has only the file's name, and a
 replica that finds no such file panics, again at every start. A store that stops after the upload
@@ -103,17 +104,18 @@ class Importer:
         self._take = take
         self._guard = guard
 
-    def put(self, region: Region, part: SstPart, deadline: Deadline) -> None:
-        """Upload and ingest a file whose keys are all in `region`, retrying until `deadline`.
+    def put(self, region: Region, parts: Sequence[SstPart], deadline: Deadline) -> None:
+        """Upload files whose keys are all in `region`, and ingest them together, until `deadline`.
 
         Raise RegionRefusedError if the Region changed: the caller must then look it up again, and
         may have to split the file. Raise ClusterError if a retry cannot help.
         """
-        meta = self._build_sst_meta(region, part)
-        for number, peer in enumerate(region.peers):
-            self._upload(peer.store_id, meta, part, deadline, is_first=number == 0)
+        metas = [self._build_sst_meta(region, part) for part in parts]
+        for meta, part in zip(metas, parts, strict=True):
+            for number, peer in enumerate(region.peers):
+                self._upload(peer.store_id, meta, part, deadline, is_first=number == 0)
         while True:
-            request = import_service_pb2.MultiIngestRequest(ssts=[meta])
+            request = import_service_pb2.MultiIngestRequest(ssts=metas)
             try:
                 self._stores.try_region(region, self._ingest_call, request, _INGEST_SECONDS)
                 return

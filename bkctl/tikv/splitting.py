@@ -22,19 +22,24 @@ _THREADS = 16
 
 
 def split_and_scatter(
-    stores: StoreClient, keys: Sequence[bytes], warn: Callable[[str], None]
+    stores: StoreClient,
+    keys: Sequence[bytes],
+    warn: Callable[[str], None],
+    tables: Sequence[bytes] = (),
 ) -> None:
-    """Split Regions at the sorted user keys, and spread them evenly over the stores.
+    """Split Regions at the sorted user keys, and spread those that start there over the stores.
 
     Moving a Region takes much longer than splitting it. With many keys, a few Regions per store are
-    therefore scattered first, and each is then split further where it is.
+    therefore scattered first, and each is then split further where it is. The keys in `tables` are
+    always among the first, because TiDB may have split a Region off for each already.
     """
     if not keys:
         return
     count = sum(not store.is_tiflash for store in stores.pd.stores())
     step = keys_per_scattered_region(len(keys), count)
-    region_ids = split_regions(stores, keys[::step])
+    split_regions(stores, starts := sorted({*keys[::step], *tables}))
     if count > 1:
+        region_ids = list(dict.fromkeys(stores.region_of(key).id for key in starts))
         _scatter_regions(stores.pd, region_ids, count, warn)
     # An upload to a replica that has moved would be wasted.
     stores.forget_regions()
@@ -50,12 +55,8 @@ def keys_per_scattered_region(keys: int, stores: int) -> int:
     return -(-keys // (_SCATTERED_PER_STORE * max(1, stores)))
 
 
-def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
-    """Split Regions at the sorted user keys, and return the IDs of the resulting Regions.
-
-    Raise ClusterError if a split does not complete in time.
-    """
-    region_ids: dict[int, None] = {}
+def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
+    """Split Regions at the sorted user keys; raise ClusterError if a split takes too long."""
     first = 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while first < len(keys):
@@ -72,11 +73,9 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
             except RegionRefusedError as e:
                 deadline.wait(e.cause, str(e), e.at_least)
                 continue
-            region_ids |= dict.fromkeys(part.id for part in answer.regions)
             stores.learn(answer.regions, region)
         first += inside
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
-    return list(region_ids)
 
 
 def _scatter_regions(

@@ -19,6 +19,7 @@ from bkctl.codec.proto.kvrpcpb_pb2 import KeyError as Refusal
 from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
+from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
 from bkctl.tikv.batches import answers_by_region
 from bkctl.tikv.locks import LockResolver, check_answer
@@ -41,8 +42,8 @@ _ROLLED_BACK = f"the transaction took too long, and another client rolled it bac
 class Transaction:
     """A TiKV transaction that writes a set of keys atomically with two-phase commit.
 
-    The changes must be non-empty, in key order, and based on the data as of `start_ts`. Call
-    `prewrite` and then `commit` from one thread, and call `roll_back` after any failure.
+    The changes must be non-empty, in key order, and based on the data as of `start_ts`. `run`
+    takes all steps of the protocol.
     """
 
     def __init__(
@@ -56,6 +57,17 @@ class Transaction:
         self._prewritten: list[Sequence[Change]] = []
         self._initial_age_ms, self._started_at = 0, 0.0
 
+    def run(self, check: Callable[[int], object] = lambda commit_ts: None) -> int:
+        """Prewrite and `commit`, or roll back. Signals can interrupt only the prewrite."""
+        try:
+            self.prewrite()
+            with interrupts.deferred():
+                return self.commit(check)
+        except BaseException:
+            with interrupts.deferred():
+                self.roll_back()
+            raise
+
     def prewrite(self) -> None:
         """Lock all keys of the transaction, which is the first phase of two-phase commit.
 
@@ -67,7 +79,7 @@ class Transaction:
         self._prewrite(self._chunks[0])
         self._on_all(self._prewrite, self._chunks[1:])
 
-    def commit(self, check: Callable[[int], None] = lambda commit_ts: None) -> int:
+    def commit(self, check: Callable[[int], object] = lambda commit_ts: None) -> int:
         """Commit all keys, and return the commit timestamp.
 
         `check` is called with that timestamp first, and may raise to prevent the commit. Raise
@@ -123,7 +135,7 @@ class Transaction:
                         deadline.wait(RetryCause.BUSY, str(lock))
             left = refused
 
-    def _commit_primary(self, check: Callable[[int], None]) -> int:
+    def _commit_primary(self, check: Callable[[int], object]) -> int:
         while True:
             commit_ts = self._stores.pd.tso()
             check(commit_ts)

@@ -198,3 +198,12 @@ def test_stores_are_checked_on_their_hosts(tmp_path):
         done = run(hosts, "doctor", "--json")
     assert (done.code, done.document["status"]) == (5, "inconsistent"), done.stderr
     assert examples(done.document["row_check"]["mismatches"]) == [("missing_entry", row_key(2))]
+
+
+@in_process
+def test_the_table_of_a_killed_restore_is_no_fault(tmp_path):
+    table = definition() | {"name": made.name_of("orders_restoring_1a2b3c_0")}
+    renamed = {made.meta_key(b"DB:2", b"Table:%d" % TABLE): json.dumps(table).encode()}
+    store = only_store(tmp_path / "store", pairs(without=row_key(3)) | renamed)
+    done = bkctl("doctor", "--db", store)
+    assert (done.code, "--resume" in done.stdout, "ADMIN" in done.stdout) == (0, True, False)

@@ -1,8 +1,7 @@
-"""The PD client follows the leader, supports TLS, and always resumes paused schedulers."""
+"""The PD client follows the leader, supports TLS, and always resumes the scheduling."""
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -52,37 +51,22 @@ def test_tls_serves_grpc_and_http(tmp_path: Path) -> None:
             PdClient(cluster.pd_address, make_tls(files.ca, None, None), seconds=1)
 
 
-def test_schedulers_are_paused_and_always_resumed(tmp_path: Path) -> None:
-    told: list[str] = []
+def test_only_the_ranges_are_paused_and_they_are_always_resumed(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
+        placement, ranges = cluster.placement, [(b"a", b"b"), (b"x", b"")]
+        placement.paused[SCHEDULERS[0]], placement.rules["theirs"] = 7200, {}
 
         def interrupted() -> None:
-            with schedulers.paused_schedulers(cluster.pd_address, 3, told.append):
-                assert not cluster.is_normal
-                assert cluster.placement.changed["max-merge-region-keys"] == 0
-                assert cluster.placement.changed["max-pending-peer-count"] == (1 << 31) - 1
+            with schedulers.paused_scheduling(cluster.pd_address, None, ranges, pytest.fail):
+                _, rule = placement.rules.values()
+                assert [[*each.values()] for each in rule["data"]] == [["61", "62"], ["78", ""]]
+                assert {each["ttl"] for each in rule["labels"]} == {"300s"}
+                assert not placement.changed
                 raise KeyboardInterrupt
 
         with pytest.raises(KeyboardInterrupt):
             interrupted()
-        assert cluster.is_normal
-    assert not told
-
-
-def test_schedulers_that_start_later_are_paused_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(schedulers, "_LOOK_SECONDS", 0.01)
-    with Cluster(tmp_path) as cluster:
-        cluster.placement.schedulers = ()
-        with schedulers.paused_schedulers(cluster.pd_address, 3, pytest.fail):
-            assert not cluster.placement.paused
-            cluster.placement.schedulers = SCHEDULERS
-            end = time.monotonic() + 10
-            while len(cluster.placement.paused) < len(SCHEDULERS) and time.monotonic() < end:
-                time.sleep(0.01)
-            assert set(cluster.placement.paused) == set(SCHEDULERS)
-        assert cluster.is_normal
+        assert (placement.paused, placement.rules) == ({SCHEDULERS[0]: 7200}, {"theirs": {}})
 
 
 def test_unusable_tls_files_are_named_in_the_error(tmp_path: Path) -> None:

@@ -35,8 +35,8 @@ log's checkpoint (docs/point-in-time.md).
 
 With --pd on the command line, the data is ingested into a running TiKV cluster through TiKV's
 import service, and is available immediately (docs/restore.md). The cluster must not contain any of
-the keys, and its current timestamp must be later than the backup's. During the restore, stores are
-in import mode and PD's schedulers are paused; both are reverted however the restore ends. If the
+the keys, and its current timestamp must be later than the backup's. During the restore, PD does not
+move the restored Regions, and the stores of an otherwise empty cluster are in import mode. If the
 restore fails, the ingested data stays, and --resume continues from there, also with --tidb.
 Another machine can resume it if both runs have the same --checkpoint-storage.
 
@@ -45,7 +45,9 @@ restore is faster on more stores. --pd defaults to the topology's PD. A backup t
 cannot read passes through this machine, as it does without --topology.
 
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
-with --rename, new names (docs/undo.md). A table gets its final name only when it is complete.
+with --rename, new names (docs/restore-tables.md). A table gets its final name only when it is
+complete, unless a changefeed would not follow. If a log backup or a changefeed covers the tables,
+up to 4 GiB are written as transactions, so that it gets the rows.
 
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The

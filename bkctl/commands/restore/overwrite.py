@@ -95,6 +95,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
             for keys in result.uncovered.ranges
         ],
         "seconds": result.seconds,
+        "analyze": result.analyze or None,
     }
 
 
@@ -120,3 +121,5 @@ def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     page.line(f"  keys    {', '.join(changes)}; {format_count(counts.equal)} equal")
     if result.commit_ts:
         page.line(f"  since   {result.commit_ts} ({format_ts(result.commit_ts)})")
+    if result.analyze:
+        page.line(f"TiDB's statistics do not count these changes. Run: {result.analyze}")

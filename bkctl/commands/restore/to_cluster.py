@@ -184,7 +184,7 @@ def into_cluster(
     from bkctl.ui.progress.transfer import TransferLine
 
     if dry_run:
-        result = plan_into_cluster(request)
+        result = plan_into_cluster(request, lambda message: log.warning("cluster", message))
     else:
         line = TransferLine(progress.value)
         try:

@@ -113,6 +113,8 @@ def into_tidb(
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
     for message in result.problems:
         log.warning("note", message)
+    for message in result.warnings:
+        log.warning("cluster", message)
     if result.findings or result.is_different:
         damage_report.report_corruption(what, result.findings)
         return _DIFFERENT
@@ -140,6 +142,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
                 "problem": each.problem,
                 "stands_as": each.temporary,
                 "left_out": each.left_out,
+                "written_for": list(each.written_for),
             }
             for each in result.tables
         ],
@@ -151,6 +154,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
+        "subscriber_warnings": list(result.warnings),
         **read_place_fields(result.route),
         **damage_report.ranges_document(result.plan),
     }
@@ -204,7 +208,11 @@ def _print_table(page: Page, each: RestoredTable) -> None:
     page.line(f"  table   {', '.join(parts)}")
     if each.left_out:
         page.line(f"          skipped: {each.left_out}")
-    if each.problem:
+    if each.written_for:
+        page.line(f"          in transactions, for {' and '.join(each.written_for)}")
+    if each.problem and each.temporary == each.new_name:
+        page.line(f"          {each.problem}; do not use the table")
+    elif each.problem:
         page.line(f"          {each.problem}; the table keeps its temporary name {each.temporary}")
     for note in each.notes:
         page.line(f"          {note}")

@@ -36,7 +36,7 @@ from bkctl.repository.replay.versions import LogWindow
 from bkctl.repository.replay.witnesses import Witness, later_backup
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION, DdlJob
-from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, IngestRecord
+from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, string_key
@@ -47,8 +47,6 @@ _INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
 # TiDB's ReorgType of a backfill that writes all index entries in transactions.
 _TRANSACTIONAL = frozenset({1, 3})
 _BY_BR = "/*from(br)*/"
-# The temporary name under which `restore --tidb` loads a table.
-_BEING_RESTORED = re.compile(r"_restoring_[0-9a-f]{6,}_\d+`")
 # A load often shows only in later writes, such as the accident after the selected time.
 _LOOK_AHEAD = compose(24 * 3_600_000, 0)
 
@@ -357,7 +355,10 @@ class GapFinder:
         base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
         verdict = self._auditor.audit(
             log if base_rows is None else replace(self._ahead, end_ts=last),
-            self._subject(physical_id, last),
+            replace(
+                self._subject(physical_id, last),
+                copied_until=max(self._logged.get(each, 0) for each in ids),
+            ),
             base_rows,
             rows & known & wanted if base_rows is None else rows,
             log.end_ts,
@@ -424,6 +425,8 @@ class GapFinder:
         observed = None if cluster is None else cluster.observed
         self._scope = TaskScope(self._ahead, base.chain, self._events, observed, self._has_ddl)
         self._known_loads: Mapping[int, list[Load]] | None = None
+        # When `restore --tidb` had filled a table by transactions. It is read with the loads.
+        self._logged: dict[int, int] = {}
 
     def _has_ddl(self) -> bool:
         return any(job.details.seq_num and job.end_ts <= self._ahead.end_ts for job in self._jobs)
@@ -502,12 +505,16 @@ class GapFinder:
         return self._known_loads
 
     def _read_loads(self) -> Iterator[tuple[Iterable[int], Load]]:
+        stored = (each.value for each in self._ahead.versions(*INGEST_RECORDS) if each.value)
+        records = [decode_json(each, IngestRecord, self._log.log.where) for each in stored]
+        self._logged = {each: e.ts for e in records if e.is_logged for each in e.ids}
         for each in self._jobs:
             query, ts = each.details.query, min(each.end_ts, self._log.end_ts)
             if each.job.creates_tables and query.startswith(_BY_BR):
                 yield each.job.resulting_ids, Load.by("br restore", ts)
-            elif _BEING_RESTORED.search(query):
-                yield each.job.resulting_ids, Load.by("bkctl restore --tidb", ts)
+            elif TEMPORARY_SUFFIX.search(query):
+                ingested = (own for own in each.job.resulting_ids if own not in self._logged)
+                yield ingested, Load.by("bkctl restore --tidb", ts)
         for restore in self._log.log.restores:
             first, last = restore.times.first, restore.times.last
             if last > self._log.start_ts:
@@ -517,9 +524,8 @@ class GapFinder:
             shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
             ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}
             yield ids, Load.by("IMPORT INTO", ts)
-        for version in self._ahead.versions(*INGEST_RECORDS):
-            if version.value is not None:
-                record = decode_json(version.value, IngestRecord, self._log.log.where)
+        for record in records:
+            if not record.is_logged:
                 yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
 
 

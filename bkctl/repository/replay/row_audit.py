@@ -55,13 +55,15 @@ class Subject(Struct, frozen=True):
     """The partitions `ids` of a table, or the table itself, with its definitions over time.
 
     `allocation` is the first change of an ID counter that no DDL job made. It and `statistics` are
-    given only if they describe exactly these IDs.
+    given only if they describe exactly these IDs. Before `copied_until`, a restore wrote the rows
+    apart from their index entries.
     """
 
     ids: tuple[int, ...]
     shapes: Sequence[tuple[int, Shape]]
     allocation: Allocation | None = None
     statistics: Callable[[], Sequence[Statistics]] = tuple
+    copied_until: int = 0
 
 
 class Verdict(Struct, frozen=True):
@@ -143,7 +145,7 @@ class RowAuditor:
         base_ts = self._base.end_ts
         for part in map(TablePart, subject.ids):
             settled = (ts for ts, shape in subject.shapes if part.table_id in shape.settled_ids)
-            public_since = next(settled, MAX_TS)
+            public_since = max(next(settled, MAX_TS), subject.copied_until)
             for own in keys.within(KeyRange(part.prefix, part.end)).ranges:
                 cursor = self._values.cursor(own.end_key)
                 found = log.versions(own.start_key, own.end_key)

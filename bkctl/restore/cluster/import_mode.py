@@ -1,4 +1,4 @@
-"""Pauses PD's schedulers and switches TiKV to import mode for the duration of a restore."""
+"""Prepares PD and TiKV for the load of some key ranges, and undoes that afterwards."""
 
 from __future__ import annotations
 
@@ -7,30 +7,34 @@ from contextlib import ExitStack, contextmanager
 
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.security import Tls
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.tikv.importing import import_mode
-from bkctl.tikv.schedulers import paused_schedulers
+from bkctl.tikv.schedulers import paused_scheduling
 from bkctl.tikv.tikv import StoreClient
 
 
 @contextmanager
 def undisturbed(
     stores: StoreClient,
-    urls: str,
-    tls: Tls | None,
+    request: ClusterRequest,
     windows: Sequence[KeyRange],
     warn: Callable[[str], None],
+    *,
+    is_in_use: bool,
 ) -> Iterator[None]:
-    """Pause PD's schedulers and put the TiKV stores in import mode during a `with` block.
+    """Pause the scheduling of the sorted key ranges `windows` during a `with` block.
 
-    `windows` are the key ranges to be restored, and `urls` are the addresses of PD. On exit, both
-    changes are undone; signals such as Ctrl-C cannot interrupt that.
+    Import mode lifts the write limits of entire stores, so it is not for a cluster that
+    `is_in_use`. Signals such as Ctrl-C cannot interrupt the cleanup.
     """
-    first = windows[0].start_key if windows else b""
-    last = windows[-1].end_key if windows else b""
     with ExitStack() as stack:
-        stack.enter_context(paused_schedulers(urls, len(stores.pd.stores()), warn, tls))
-        stack.enter_context(import_mode(stores, first, last, warn))
+        if windows and not is_in_use:
+            windows = [keys := KeyRange(windows[0].start_key, windows[-1].end_key)]
+            stack.enter_context(import_mode(stores, keys.start_key, keys.end_key, warn))
+        if windows:
+            bound = stores.region_key
+            ranges = [(bound(each.start_key), bound(each.end_key)) for each in windows]
+            stack.enter_context(paused_scheduling(request.pd, request.tls, ranges, warn))
         try:
             yield
         finally:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -24,6 +24,19 @@ from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
 
 
+class _Source:
+    """An open SST file. `next_key` is its first key that is not ingested yet, or empty."""
+
+    def __init__(
+        self, file: RecordFile, reader: FileReader, name: str, *, has_properties: bool
+    ) -> None:
+        self.file, self.reader, self.name, self.has_properties = file, reader, name, has_properties
+        self.sst = SstReader(reader, name)
+        self.next_key = self.first_key = _first_key(self.sst, None)
+        self.last_key = _last_key(self.sst)
+        self.whole: SstPart | None = None
+
+
 class Loader(Struct, frozen=True):
     """Ingests SST files into a running TiKV cluster.
 
@@ -38,46 +51,50 @@ class Loader(Struct, frozen=True):
     has_plain_keys: bool
     seconds: float
 
-    def load(self, path: Path, name: str, family: str, *, has_properties: bool = False) -> None:
-        """Ingest all records of an SST file; raise ClusterError if a Region keeps rejecting them.
+    def load_all(self, files: Sequence[RecordFile], backup_name: str = "") -> None:
+        """Ingest the files of one key range together, Region by Region, and delete them.
 
-        Records ingested before the error stay in the cluster. A file that spans several Regions is
-        split into temporary files in the same directory as `path`. TiKV's table properties are
-        added to the upload, unless the file `has_properties`.
+        Files from a backup have a `backup_name`, and get TiKV's table properties in the upload. A
+        file that spans several Regions is split into temporary files in its directory. Raise
+        ClusterError if a Region keeps rejecting its records; those ingested before then stay.
         """
-        with FileReader(path) as reader:
-            sst = SstReader(reader, name)
-            last = _last_key(sst)
-            key = first_key = _first_key(sst, None)
-            unsplit: SstPart | None = None
+        name = backup_name or files[-1].path.name
+        with ExitStack() as stack:
+            readers = [stack.enter_context(FileReader(file.path)) for file in files]
+            sources = [
+                _Source(file, reader, name, has_properties=not backup_name)
+                for file, reader in zip(files, readers, strict=True)
+            ]
             deadline = self.stores.pd.deadline(self.seconds)
-            while key is not None and last is not None:
-                region = self.stores.region_at(self._region_key(key))
+            while sources := [each for each in sources if each.next_key]:
+                region = self.stores.region_at(self._region_key(min(e.next_key for e in sources)))
                 end = DATA_PREFIX + region.end_key if region.end_key else DATA_END
+                inside = [each for each in sources if each.next_key < end]
                 try:
-                    if key == first_key and last < end and is_extensible(sst):
-                        if unsplit is None and has_properties:
-                            ends = self._region_key(key), self._region_key(last)
-                            unsplit = SstPart(path, FileTail(reader.size, b""), family, *ends)
-                        unsplit = unsplit or self._part(path, sst, family)
-                        self.importer.put(region, unsplit, deadline)
-                        return
-                    part = path.with_name(f"{path.name}.cut")
-                    with _cut(reader, name, part, key, end) as cut:
-                        self.importer.put(region, self._part(part, cut, family), deadline)
+                    with ExitStack() as cuts:
+                        parts = [self._next_part(each, end, cuts) for each in inside]
+                        self.importer.put(region, parts, deadline)
                 except RegionRefusedError as e:
                     deadline.wait(e.cause, f"{name}: {e}", e.at_least)
                     continue
-                if last < end:
-                    return
-                key = _first_key(sst, end)
+                for each in inside:
+                    each.next_key = b"" if each.last_key < end else _first_key(each.sst, end)
                 deadline = self.stores.pd.deadline(self.seconds)
-
-    def load_all(self, files: Iterable[RecordFile]) -> None:
-        """Ingest local SST files into the cluster in order, and delete each one afterwards."""
         for file in files:
-            self.load(file.path, file.path.name, file.family, has_properties=True)
             file.path.unlink()
+
+    def _next_part(self, source: _Source, end: bytes, cuts: ExitStack) -> SstPart:
+        """Return the upload with a file's remaining records before `end`, which `cuts` removes."""
+        path, family, key = source.file.path, source.file.family, source.next_key
+        if key != source.first_key or source.last_key >= end or not is_extensible(source.sst):
+            path = path.with_name(f"{path.name}.cut")
+            cut = cuts.enter_context(_cut(source.reader, source.name, path, key, end))
+            return self._part(path, cut, family)
+        if source.has_properties:
+            ends = self._region_key(key), self._region_key(source.last_key)
+            return SstPart(path, FileTail(source.reader.size, b""), family, *ends)
+        source.whole = source.whole or self._part(path, source.sst, family)
+        return source.whole
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
         """Return the upload to send to TiKV for an SST file whose keys are all in one Region.
@@ -110,12 +127,16 @@ def loader_for(
 
     All loaders with the same `folder` share the rate. It must exist for as long as they are used.
     """
-    take = None
-    if rate:
-        bucket = TokenBucket(RateLimit(rate, folder / "rate"))
-        take = partial(bucket.take, is_cancelled=lambda: stores.pd.is_ending)
-    importer = Importer(stores, layout.api_version, take, guard)
+    importer = Importer(stores, layout.api_version, throttle(stores, folder, rate), guard)
     return Loader(stores, importer, layout.has_plain_keys, seconds)
+
+
+def throttle(stores: StoreClient, folder: Path, rate: int | None) -> Callable[[int], None] | None:
+    """Return a function that waits until some bytes may be sent, or None if there is no `rate`."""
+    if not rate:
+        return None
+    bucket = TokenBucket(RateLimit(rate, folder / "rate"))
+    return partial(bucket.take, is_cancelled=lambda: stores.pd.is_ending)
 
 
 @contextmanager
@@ -131,13 +152,13 @@ def _cut(
         path.unlink(missing_ok=True)
 
 
-def _first_key(sst: SstReader, start: bytes | None) -> bytes | None:
-    """Return the first key of the SST file at or after `start`, or None if there is none."""
-    return next((key for key, _ in sst.entries(start)), None)
+def _first_key(sst: SstReader, start: bytes | None) -> bytes:
+    """Return the first key of the SST file at or after `start`, or b"" if there is none."""
+    return next((key for key, _ in sst.entries(start)), b"")
 
 
-def _last_key(sst: SstReader) -> bytes | None:
+def _last_key(sst: SstReader) -> bytes:
     last = None
     for last in sst.blocks():  # noqa: B007 - only the last one counts
         pass
-    return sst.read_entries(last)[0][-1] if last is not None else None
+    return sst.read_entries(last)[0][-1] if last is not None else b""

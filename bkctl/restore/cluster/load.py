@@ -1,7 +1,7 @@
 """Fetches, validates and ingests a backup's files, on this machine or on the cluster's hosts.
 
-The backups are ingested oldest first, each with `default` before `write`, so that a concurrent
-reader never finds a write record without its value.
+The backups are ingested oldest first. The `default` and `write` files of one key range form a
+group, which is ingested in one request, so neither a reader nor TiFlash finds only one of them.
 """
 
 from __future__ import annotations
@@ -9,32 +9,44 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.maintain.check.file import Finding
+from bkctl.maintain.check.file import DEFAULT, Finding
 from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.restore.cluster.host_worker import Host
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.sst_check_and_build import SstValidator, validated
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_FILES_PER_JOB = 4
+_GROUPS_PER_JOB = 4
+
+Group = tuple[PlannedFile, ...]
 
 OnLoaded = Callable[[PlannedFile], None]
 """Receives each file once it is completely ingested, in the thread that runs the restore."""
 
 
+def in_groups(files: Iterable[PlannedFile]) -> Iterator[Group]:
+    """Group a plan's files. Values without a `write` file of the same range come first."""
+    for _, own in groupby(files, _backup_of):
+        groups: dict[object, Group] = {}
+        for planned in own:
+            groups[planned.keys] = (*groups.get(planned.keys, ()), planned)
+        yield from sorted(groups.values(), key=lambda e: (_stage(e), e[0].keys.start_key))
+
+
 def load_here(
-    files: Iterable[PlannedFile],
+    groups: Iterable[Group],
     on_loaded: OnLoaded,
     what: RestoreRequest,
     host: Host,
@@ -42,74 +54,79 @@ def load_here(
 ) -> tuple[Finding, ...]:
     """Load files through this machine. Stop at corrupt ones, and return the findings about them."""
     local_root = Path(what.storage.path) if what.storage.scheme == "local" else None
-    size = what.jobs * _FILES_PER_JOB
+    size = what.jobs * _GROUPS_PER_JOB
     batches = (
-        stage[at : at + size] for stage in _stages(files) for at in range(0, len(stage), size)
+        stage[at : at + size] for stage in _stages(groups) for at in range(0, len(stage), size)
     )
-    loading: list[Future[PlannedFile]] = []
+    loading: list[Future[Group]] = []
     with host.loader.stores.pd.threads(what.jobs, "load") as threads:
         # The final empty batch waits for the files that are still in flight.
         for batch in chain(batches, [[]]):
             fetcher = FileFetcher(
                 host.storage, local_root, host.folder, verify=what.verify, cipher=what.cipher
             )
-            ready = validator.validate_files(fetcher.fetch_all(batch, what.jobs), lambda file: None)
+            fetched = fetcher.fetch_all(list(chain.from_iterable(batch)), what.jobs)
+            ready = validator.validate_files(fetched, lambda file: None)
             # The next batch is fetched while this one is being ingested.
             for future in loading:
-                on_loaded(future.result())
+                for planned in future.result():
+                    on_loaded(planned)
             if findings := tuple(file.finding for file in ready if file.finding is not None):
                 return findings
-            loading = [threads.submit(_ingest, host.loader, file) for file in ready]
+            rest = iter(ready)
+            loading = [threads.submit(_ingest, host.loader, [*islice(rest, len(e))]) for e in batch]
     return ()
 
 
 def load_on_hosts(
-    files: Iterable[PlannedFile], on_loaded: OnLoaded, what: RestoreRequest, hosts: HostWork
+    groups: Iterable[Group], on_loaded: OnLoaded, what: RestoreRequest, hosts: HostWork
 ) -> tuple[Finding, ...]:
     """Do as `load_here` does, on the hosts."""
-    for stage in _stages(files):
+    for stage in _stages(groups):
         jobs = (
-            (some[0].keys.start_key, _Files(some, what.verify, what.cipher))
-            for some in in_jobs(stage, lambda planned: planned.file.size)
+            (some[0][0].keys.start_key, _Files(some, what.verify, what.cipher))
+            for some in in_jobs(stage, lambda group: sum(each.file.size for each in group))
         )
         with closing(hosts.run(_load_on_host, jobs)) as results:
             for job, finding in results:
                 if finding is not None:
                     return (finding,)
-                for planned in job.files:
+                for planned in chain.from_iterable(job.groups):
                     on_loaded(planned)
     return ()
 
 
 class _Files(Struct, frozen=True):
-    files: Sequence[PlannedFile]
+    groups: Sequence[Group]
     verify: bool
     cipher: Cipher | None
 
 
 def _load_on_host(host: Host, job: _Files) -> Finding | None:
     fetcher = FileFetcher(host.storage, None, host.folder, verify=job.verify, cipher=job.cipher)
-    for planned in job.files:
+    for group in job.groups:
         heartbeat.beat()
-        ready = fetcher.fetch(planned)
-        ready = validated(ready) if job.verify else ready
-        if ready.finding is not None:
-            return ready.finding
+        ready = [validated(each) if job.verify else each for each in map(fetcher.fetch, group)]
+        if findings := [each.finding for each in ready if each.finding is not None]:
+            return findings[0]
         _ingest(host.loader, ready)
     return None
 
 
-def _ingest(loader: Loader, file: ReadyFile) -> PlannedFile:
-    if file.path is not None:
-        loader.load(file.path, file.planned.shown_name, file.planned.family)
-        file.path.unlink()
-    return file.planned
+def _ingest(loader: Loader, ready: Sequence[ReadyFile]) -> Group:
+    files = [RecordFile(each.path, each.planned.family) for each in ready if each.path is not None]
+    loader.load_all(files, " and ".join(each.planned.shown_name for each in ready))
+    return tuple(each.planned for each in ready)
 
 
-def _stages(files: Iterable[PlannedFile]) -> Iterator[list[PlannedFile]]:
-    """Group the files by backup and column family. A group is ingested before the next starts."""
+def _stages(groups: Iterable[Group]) -> Iterator[list[Group]]:
+    """Yield the groups that can be ingested in any order, once the earlier ones are."""
+    return (list(found) for _, found in groupby(groups, _stage))
 
-    def stage(planned: PlannedFile) -> tuple[str, str]:
-        return planned.shown_name.split("/", 1)[0], planned.family
 
-    return (list(found) for _, found in groupby(files, stage))
+def _stage(group: Group) -> tuple[str, bool]:
+    return _backup_of(group[0]), group[-1].family != DEFAULT
+
+
+def _backup_of(planned: PlannedFile) -> str:
+    return planned.shown_name.rpartition("/")[0].partition("/")[0]

@@ -40,7 +40,7 @@ Change = tuple[bytes, "bytes | None"]
 class RecordFile(Struct, frozen=True):
     """A temporary SST file with records of one column family, ready to be ingested into TiKV.
 
-    It has TiKV's table properties. The code that ingests the file must delete it afterwards.
+    The code that ingests the file must delete it afterwards.
     """
 
     path: Path
@@ -74,8 +74,8 @@ def write_records(
 ) -> Iterator[tuple[RecordFile, ...]]:
     """Write sorted pairs as MVCC records committed at `ts`, and yield the SST files in batches.
 
-    In each batch the default CF file comes first. Ingest the files in that order, or a reader may
-    find a write record without its value. Batches are written lazily into `folder`, which must not
+    The files have TiKV's table properties. Those of one batch must be ingested together, and its
+    default CF file comes first. Batches are written lazily into `folder`, which must not
     be shared. Raise StorageError if writing fails, and CorruptionError if the keys are not in
     ascending order.
     """

@@ -12,10 +12,10 @@ from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import WRITE
+from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
@@ -179,6 +179,18 @@ def check_empty(
             if parse_write(value).write_type in (PUT, DELETE):
                 committed = key[:-TS_SIZE].hex().upper()
                 raise _not_empty(f"still has MVCC versions of deleted key {committed}")
+
+
+def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRange]) -> bool:
+    """Return whether the cluster may have data outside the key ranges, and so may be in use."""
+    if layout.api_version == API_V2:
+        return True  # It allows no scan across its key modes.
+    raw, bound = StoreClient(stores.pd, is_raw=True), stores.region_key
+    return any(
+        next(raw_pages(raw, family, bound(keys.start_key), bound(keys.end_key)), None)
+        for family in ((WRITE, DEFAULT) if layout.api_version == API_V1 else (DEFAULT,))
+        for keys in (ALL_KEYS - KeySet.of(windows)).ranges
+    )
 
 
 def _not_empty(has_existing_data: str) -> UsageError:

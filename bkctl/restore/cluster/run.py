@@ -31,7 +31,7 @@ from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
@@ -41,7 +41,7 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader, loader_for
-from bkctl.restore.cluster.load import load_here, load_on_hosts
+from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
 from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.cluster.preflight import (
     Layout,
@@ -50,9 +50,11 @@ from bkctl.restore.cluster.preflight import (
     check_empty,
     check_layout,
     choose_split_keys,
+    has_other_data,
     planned_key_ranges,
 )
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
 from bkctl.restore.plan import RestorePlan, planning
@@ -60,11 +62,12 @@ from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
+from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tikv.importing import Guard
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.release import oldest_release
-from bkctl.tikv.splitting import split_and_scatter
+from bkctl.tikv.splitting import split_and_scatter, split_regions
 from bkctl.tikv.tikv import StoreClient
 
 _TEMPORARY = "bkctl-restore-"
@@ -106,7 +109,7 @@ class ClusterResult(Struct, frozen=True):
         return self.settings is not None and bool(self.settings.select(Status.FAILED))
 
 
-def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
+def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
     """Return the result of a dry run of `restore_into_cluster`.
 
     The repository and the cluster are read but not changed. The same errors are raised as for a
@@ -120,6 +123,8 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
             with RestoreCheckpoint(pd.cluster_id, plan, request, None) as journal:
                 run.check(journal)
+                for message in run.bypassed_subscribers():
+                    warn(message)
                 run.choose_route(Fence(pd, journal.stored, lambda message: None))
                 settings = run.restore_settings(dry_run=True)
                 return replace(run.result(journal, started_at), settings=settings)
@@ -150,6 +155,8 @@ def restore_into_cluster(
         run = _ClusterRestore(request, plan, storage, pd, warn)
         journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan, request, warn))
         run.check(journal)
+        for message in (bypassed := run.bypassed_subscribers()):
+            warn(message)
         fence = Fence(pd, journal.stored, warn)
         run.choose_route(fence)
         fence.expire("the earlier run's workers")
@@ -157,8 +164,7 @@ def restore_into_cluster(
             journal.begin()
         try:
             settings = run.restore_settings(dry_run=False)
-            with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.undisturbed():
-                run.split_and_scatter()
+            with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.prepare_regions():
                 findings = run.load(folder, inspection, journal, advance)
             journal.flush()
         except BaseException as e:
@@ -168,6 +174,8 @@ def restore_into_cluster(
                 f"To continue, {how_to_resume(request.what, plan)}"
             )
             raise
+        for message in bypassed:
+            warn(message)
         result = run.result(journal, started_at, findings)
         if findings:
             return result
@@ -317,14 +325,21 @@ class _ClusterRestore:
             route=self._route,
         )
 
-    def undisturbed(self) -> AbstractContextManager[None]:
-        """Return a context manager that pauses PD's schedulers and enables TiKV's import mode."""
-        request = self._request
-        return undisturbed(self._stores, request.pd, request.tls, self._windows, self._warn)
+    def bypassed_subscribers(self) -> list[str]:
+        """Return a warning for each log backup task and changefeed that misses the data."""
+        subscribers = find_subscribers(self._request.pd, self._request.tls)
+        found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
+        return [describe_bypass(each, "the restored rows") for each in found]
 
-    def split_and_scatter(self) -> None:
-        """Split Regions at the planned keys, and scatter the new Regions across the stores."""
-        split_and_scatter(self._stores, self._borders, self._warn)
+    def prepare_regions(self) -> AbstractContextManager[None]:
+        """Split and scatter the Regions, and return a context manager that keeps them in place."""
+        request, stores, windows = self._request, self._stores, self._windows
+        is_in_use = request.into_nonempty or has_other_data(stores, self._layout, windows)
+        if is_in_use and self._borders and self._layout.api_version != API_V2:
+            # A scattered Region must not take other data along.
+            split_regions(stores, [keys.end_key for keys in windows if keys.end_key])
+        split_and_scatter(stores, self._borders, self._warn)
+        return undisturbed(stores, request, windows, self._warn, is_in_use=is_in_use)
 
     def load(
         self, folder: Path, inspection: SstValidator, journal: RestoreCheckpoint, advance: Advance
@@ -336,11 +351,12 @@ class _ClusterRestore:
         """
         tally = FetchCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
-        for planned in self._plan.files:
-            if journal.has(planned):
-                tally.add(planned)
+        for group in in_groups(self._plan.files):
+            if all(map(journal.has, group)):
+                for planned in group:
+                    tally.add(planned)
             else:
-                todo.append(planned)
+                todo.append(group)
 
         def on_loaded(planned: PlannedFile) -> None:
             journal.add(planned)

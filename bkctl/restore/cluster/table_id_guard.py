@@ -39,7 +39,8 @@ _ROWS = KeyRange(table_prefix(0), table_prefix((1 << 63) - 1))
 _COUNTED = KeySet.of([KeyRange(SCHEMAS, SCHEMAS_END), _ROWS])
 TIDB_KEYS = KeySet.of([KeyRange(META, META_END), _ROWS])
 _BY_TIDB = (
-    "to restore tables under new IDs into a running TiDB, use --tidb HOST:PORT (docs/undo.md)"
+    "to restore tables under new IDs into a running TiDB, use --tidb HOST:PORT "
+    "(docs/restore-tables.md)"
 )
 
 

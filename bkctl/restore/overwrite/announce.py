@@ -42,10 +42,4 @@ class Announcer:
 
     def _write(self, record: IngestRecord, *, deletes: bool = False) -> None:
         change = record.key, None if deletes else record.value
-        transaction = Transaction(self._stores, self._stores.pd.tso(), [change], 1)
-        try:
-            transaction.prewrite()
-            transaction.commit()
-        except BaseException:
-            transaction.roll_back()
-            raise
+        Transaction(self._stores, self._stores.pd.tso(), [change], 1).run()

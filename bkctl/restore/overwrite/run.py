@@ -34,6 +34,7 @@ from bkctl.restore.cluster.ingest import loader_for
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.overwrite.announce import Announcer
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
@@ -42,6 +43,7 @@ from bkctl.source.gc_hold import GcHold
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
+from bkctl.tidb.schema.ddl import quoted
 from bkctl.tikv.locks import LockResolver, OpenLock
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.raw_writes import RawChange, write_raw
@@ -69,6 +71,7 @@ class AsNewResult(Struct, frozen=True):
     - `uncovered`: requested keys that the backup does not cover, which are left unchanged.
     - `commit_ts`: the timestamp from which all changes are visible; 0 if nothing was written
       or the data is RawKV.
+    - `analyze`: the statement that updates TiDB's statistics, or "" if no table has changed.
     """
 
     cluster_id: int
@@ -79,6 +82,7 @@ class AsNewResult(Struct, frozen=True):
     uncovered: KeySet = NO_KEYS
     commit_ts: int = 0
     seconds: float = 0.0
+    analyze: str = ""
 
 
 def put_back(
@@ -126,6 +130,7 @@ def put_back(
             run.uncovered,
             commit_ts,
             round(time.monotonic() - started_at, 3),
+            run.analyze if commit_ts else "",
         )
 
 
@@ -182,6 +187,9 @@ class _OverwriteRun:
             self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
         self.uncovered = asked - chain.coverage.complete_keys if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
+        self._names = [(each.database.name, each.name) for each in self._scope.tables]
+        listed = ", ".join(quoted(*name) for name in self._names)
+        self.analyze = listed and f"ANALYZE TABLE {listed}"
         self.counts = Counts()
         self._passage = ScanProgress(chain.files, self._scope.keys, advance)
 
@@ -192,9 +200,23 @@ class _OverwriteRun:
         """
         for part in self._parts():
             part.wait_for_locks(self.ts)
-            for _batch in part.changes(self.ts, self.counts):
+            changes = part.changes(self.ts, self.counts)
+            if not self._layout.is_raw and not _take_one_transaction(changes)[1]:
+                self._warn_of_subscribers(part)
+            for _batch in changes:
                 pass
         return 0
+
+    def _warn_of_subscribers(self, part: _Part) -> None:
+        """Name the subscribers that miss ingested changes.
+
+        Several transactions are no alternative: a state between two of them can violate a unique
+        index, which stops a changefeed.
+        """
+        what = f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB"
+        subscribers = find_subscribers(self._request.pd, self._request.tls)
+        for each in subscribers.of_keys(part.keys, self._names or None):
+            self._warn(describe_bypass(each, f"these {what}"))
 
     def write(self) -> int:
         """Overwrite or delete the cluster's keys that differ from the backup, so that they match.
@@ -228,7 +250,9 @@ class _OverwriteRun:
         else:
             first, skips_recheck = _take_one_transaction(changes)
             if not skips_recheck:
+                self._warn_of_subscribers(part)
                 commit_ts = self._load(part, chained(in_batches(first), changes))
+                self._warn_of_subscribers(part)
             elif first:
                 commit_ts = self._commit(part, [(each.key, each.value) for each in first])
         self.counts.add(counts)

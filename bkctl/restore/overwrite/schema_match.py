@@ -24,7 +24,7 @@ from bkctl.tidb.tablecodec import TablePart
 
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
-_LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/undo.md"
+_LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/restore-tables.md"
 
 
 class OverwriteScope(Struct, frozen=True):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from bkctl.errors import UsageError
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
@@ -95,6 +96,12 @@ class BackedUpTables:
             or (damage is not None and not damage.is_consistent(index))
         ]
 
+    def may_have_duplicates(self, each: ChosenTable) -> bool:
+        """Return whether a table is so damaged that its rows may violate a unique index."""
+        damage = self._damage.get(each.new_name)
+        unique = (index for index in each.table.indexes if index.is_unique)
+        return damage is not None and not all(map(damage.is_consistent, unique))
+
     def has_doubted_counters(self, each: ChosenTable) -> bool:
         """Return whether a table's ID counters in the backup are damaged."""
         damage = self._damage.get(each.new_name)
@@ -112,6 +119,19 @@ class BackedUpTables:
             each.new_name: hashlib.sha256(digest_of((each.table, self.unreliable(each))).encode())
             for each in self._usable
         }
+        for name, planned in self._files():
+            hashes[name].update(planned.file.sha256 + bytes([planned.repaired is not None]))
+        return {name: digest.hexdigest()[:16] for name, digest in hashes.items()}
+
+    def file_sizes(self) -> dict[TableName, dict[str, int]]:
+        """Return the bytes of keys and values in each file of each table. Tables share files."""
+        sizes: dict[TableName, dict[str, int]] = {each.new_name: {} for each in self._usable}
+        for name, planned in self._files():
+            sizes[name][planned.shown_name] = planned.file.total_bytes or planned.file.size
+        return sizes
+
+    def _files(self) -> Iterator[tuple[TableName, PlannedFile]]:
+        """Yield each planned file once for every table and partition that it overlaps."""
         owners = sorted(
             (table_prefix(table_id + 1), table_prefix(table_id), each.new_name)
             for each in self._usable
@@ -124,8 +144,7 @@ class BackedUpTables:
                 _, start, name = owners[place]
                 if keys.end_key and keys.end_key <= start:
                     break
-                hashes[name].update(planned.file.sha256 + bytes([planned.repaired is not None]))
-        return {name: digest.hexdigest()[:16] for name, digest in hashes.items()}
+                yield name, planned
 
     def check_covered(self) -> None:
         """Raise UsageError if the backup does not cover all keys of a selected table.

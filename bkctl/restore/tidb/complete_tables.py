@@ -7,7 +7,7 @@ which is higher than those that the table was created with.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -49,11 +49,20 @@ class TableCompleter:
     """Runs the statements that complete loaded tables, under their temporary names.
 
     `check_seconds` is the time spent in ADMIN CHECK TABLE. `counters` has the definitions of the
-    completed tables with the counter values that they must have.
+    completed tables with the counter values that they must have. `changed` has a message for each
+    table whose row count differs because it was in use, under its final name.
     """
 
-    def __init__(self, sql: SqlClient, tables: NewTables, checkpoint: Checkpoint[Progress]) -> None:
+    def __init__(
+        self,
+        sql: SqlClient,
+        tables: NewTables,
+        checkpoint: Checkpoint[Progress],
+        is_replicated: Callable[[ChosenTable], bool],
+    ) -> None:
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
+        self._is_replicated = is_replicated
+        self.changed: list[str] = []
         self.check_seconds = 0.0
         self.counters: dict[TableName, Table] = {}
 
@@ -119,7 +128,9 @@ class TableCompleter:
             try:
                 self._run(statements)
             except StatementRejectedError as e:
-                if e.code != _DUPLICATE_ENTRY:
+                # A changefeed fails if a table loses its last unique key.
+                must_stay = not table.is_clustered and self._is_replicated(each)
+                if e.code != _DUPLICATE_ENTRY or must_stay:
                     raise
                 self._weaken(each, index, present.keys())
                 is_exact = False
@@ -162,7 +173,12 @@ class TableCompleter:
         name = self._name(each)
         try:
             count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
-            if count != rows:
+            if count != rows and each.new_name in self._tables.in_place:
+                self.changed.append(
+                    f"table {each.display_name} has {count:,} rows, but {rows:,} were restored; "
+                    "check what other clients have written to it during the restore"
+                )
+            elif count != rows:
                 return f"the restored table has {count:,} rows, but the backup has {rows:,}"
             # TiDB cannot check temporary tables, and stores no rows of them.
             if not is_checked and not each.table.temp_table_type:

@@ -1,7 +1,7 @@
 """Creates the tables of a restore in TiDB, under temporary names until they have been checked.
 
     orders_restoring_1a2b3c_0    while its rows are loaded
-    orders                       after the check; all tables are renamed in one statement
+    orders                       after the check, or from the start if a changefeed needs that
 
 A table that TiDB cannot create as it was is left out, and the other tables are restored.
 """
@@ -43,7 +43,8 @@ class NewTables:
 
     `left_out` has the reason for each table that is not restored. `notes` lists how TiDB made each
     table differ from its chosen definition. `published` has the tables and views that an earlier
-    run gave their final names. All are keyed by the table's new name.
+    run gave their final names, and `in_place` those that are loaded under their final names. All
+    are keyed by the table's new name.
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
@@ -62,6 +63,7 @@ class NewTables:
         self.left_out = {each.new_name: each.refusal for each in chosen if each.refusal}
         self.notes: dict[TableName, list[str]] = {each.new_name: [] for each in chosen}
         self.published: dict[TableName, Table] = {}
+        self.in_place: set[TableName] = set()
 
     @property
     def remaining(self) -> list[ChosenTable]:
@@ -81,9 +83,10 @@ class NewTables:
     def temporary_name(self, chosen: ChosenTable) -> TableName:
         """Return the (database, name) under which an object exists until the restore finishes.
 
-        Tables get a temporary name. Sequences and views use their final name.
+        Sequences, views and the tables `in_place` use their final name.
         """
-        return self._temporary[chosen.new_name] if chosen.has_rows else chosen.new_name
+        name = chosen.new_name
+        return self._temporary[name] if chosen.has_rows and name not in self.in_place else name
 
     def check_privileges(self) -> None:
         """Raise UsageError if the TiDB user is not allowed to run ADMIN CHECK TABLE."""
@@ -101,7 +104,7 @@ class NewTables:
         """Raise UsageError if a table to be restored already exists in the cluster."""
         existing = self.existing(each.new_name for each in self.remaining)
         for each in self.unpublished:
-            is_own = each.table.sequence is not None and self.has(each)
+            is_own = self.has(each) and self.temporary_name(each) == each.new_name
             if folded(each.new_name) in existing and not is_own:
                 old, new = ".".join(each.old_name), f"{each.display_name}_old"
                 raise UsageError(

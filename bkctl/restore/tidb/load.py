@@ -1,7 +1,8 @@
 """Loads the rows and indexes of a backup's tables into the tables that were created for them.
 
 The keys are cut into slices of about one Region. Workers rewrite each slice with the new IDs, on
-this machine or on the cluster's hosts, and the result is ingested.
+this machine or on the cluster's hosts, and the result is ingested. Tables that subscribers must get
+are inserted from this process instead, in key order, so their unique indexes precede their rows.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import count, pairwise
 
 from msgspec import Struct
@@ -16,23 +18,26 @@ from msgspec import Struct
 from bkctl.maintain.check.file import WRITE
 from bkctl.maintain.fetch.progress import Advance, FetchProgress
 from bkctl.process.folders import PrivateFolder
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.ingest import loader_for
+from bkctl.restore.cluster.ingest import loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
+from bkctl.restore.tidb.insert import Inserter
 from bkctl.restore.tidb.rewrite_pool import RewritePool
-from bkctl.restore.tidb.rewrite_worker import LocalSlice, Slice, SliceMade, load_slices
+from bkctl.restore.tidb.rewrite_worker import LocalSlice, Slice, SliceMade, load_slices, move_slice
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tikv.importing import Guard
-from bkctl.tikv.splitting import split_and_scatter
+from bkctl.tikv.splitting import split_and_scatter, split_regions
 from bkctl.tikv.tikv import StoreClient
 
 LAYOUT = Layout(API_V1, False, WRITE)
@@ -47,11 +52,13 @@ class Moving(Struct, frozen=True):
     - `chosen`: the table in the backup.
     - `made`: the definition of the table that was created for it in the cluster.
     - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
+    - `is_logged`: whether it is written as transactions.
     """
 
     chosen: ChosenTable
     made: Table
     part: MovedPart
+    is_logged: bool = False
 
 
 _Span = tuple[Moving, KeyRange]
@@ -82,7 +89,8 @@ class TableLoader(Struct, frozen=True):
         spans = [span for span in _spans(parts, borders) if not is_loaded(*span)]
         if not spans:
             return
-        window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
+        ids = sorted({moving.part.new.table_id for moving, _ in spans})
+        windows = keys_of_ids(ids).ranges
         excerpts = Excerpts(self.plan.loaded, into.what.cipher)
 
         def slice_of(span: _Span) -> Slice:
@@ -92,8 +100,14 @@ class TableLoader(Struct, frozen=True):
             )
 
         on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
-        with undisturbed(self.stores, into.pd, into.tls, (window,), self.warn):
-            split_and_scatter(self.stores, _split_keys(spans), self.warn)
+        # The last Region of a table must not take the rows of another one to other stores.
+        split_regions(self.stores, [keys.end_key for keys in windows])
+        split_and_scatter(self.stores, _split_keys(spans), self.warn, [*map(table_prefix, ids)])
+        if logged := [span for span in spans if span[0].is_logged]:
+            self._insert(map(slice_of, logged), on_loaded)
+        if not (spans := [span for span in spans if not span[0].is_logged]):
+            return
+        with undisturbed(self.stores, into, windows, self.warn, is_in_use=True):
             if isinstance(self.workers, RewritePool):
                 self._load_here(self.workers, map(slice_of, spans), on_loaded)
                 return
@@ -107,6 +121,17 @@ class TableLoader(Struct, frozen=True):
                 for slices, totals in results:
                     for each, made in zip(slices, totals, strict=True):
                         on_loaded(each, made)
+
+    def _insert(self, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
+        into = self.into
+        with (
+            PrivateFolder("bkctl-restore-", into.work_dir) as folder,
+            open_storage(into.what.storage) as storage,
+        ):
+            take = throttle(self.stores, folder, into.rate_limit)
+            inserter = Inserter(self.stores, into.what.jobs, into.deadline, take, self.guard)
+            for each in slices:
+                on_loaded(each, move_slice(each, storage, partial(inserter.insert, each.name)))
 
     def _load_here(self, pool: RewritePool, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
         into, pd = self.into, self.stores.pd

@@ -37,6 +37,7 @@ class RestoredTable(Struct, frozen=True):
     - `problem`: describes a check that failed after the data was loaded.
     - `temporary`: the temporary name that the table keeps after a failed check.
     - `left_out`: the reason why the table is not restored at all.
+    - `written_for`: the log backup tasks and changefeeds for which it is written as transactions.
     """
 
     old_name: str
@@ -48,6 +49,7 @@ class RestoredTable(Struct, frozen=True):
     problem: str = ""
     temporary: str = ""
     left_out: str = ""
+    written_for: tuple[str, ...] = ()
 
 
 class TablesResult(Struct, frozen=True):
@@ -57,6 +59,7 @@ class TablesResult(Struct, frozen=True):
     `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE. `problems` are
     about tables that a damaged backup may have lost entirely, or that are not as they were defined.
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
+    `warnings` are about the cluster's log backup tasks and changefeeds.
     """
 
     plan: RestorePlan
@@ -68,6 +71,7 @@ class TablesResult(Struct, frozen=True):
     problems: tuple[str, ...] = ()
     route: ReadPlace = ReadPlace()
     taken_up: int = 0
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_different(self) -> bool:

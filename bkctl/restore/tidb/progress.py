@@ -48,6 +48,8 @@ class TableProgress(Struct, omit_defaults=True):
     - `rows`, `size`: the totals of those slices.
     - `ts`: no record of those slices has a later commit timestamp.
     - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
+    - `is_logged`: whether it is written as transactions, and not ingested.
+    - `is_in_place`: whether it is loaded under its final name.
     """
 
     stage: Stage = Stage.NEW
@@ -63,6 +65,8 @@ class TableProgress(Struct, omit_defaults=True):
     ts: int = 0
     notes: tuple[str, ...] = ()
     is_exact: bool = True
+    is_logged: bool = False
+    is_in_place: bool = False
 
     def use_slicing(self, digest: str) -> None:
         """Forget the ingested slices if their numbers stand for other keys now."""

@@ -11,17 +11,21 @@ from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
 from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
-def publish(sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable]) -> None:
-    """Rename the `checked` tables in one statement, add the foreign keys, and create the views.
+def publish(
+    sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable], *, is_replicated: bool
+) -> None:
+    """Rename the `checked` tables, add the foreign keys, and create the views.
 
-    What an earlier run has done of this is skipped.
+    One statement renames all tables, unless one of them `is_replicated`: a changefeed fails at a
+    statement that renames tables with and without a unique key. An earlier run's work is skipped.
     """
-    if checked:
-        renames = ", ".join(
-            f"{quoted(*tables.temporary_name(each))} TO {quoted(*each.new_name)}"
-            for each in checked
-        )
-        sql.rows(f"RENAME TABLE {renames}")
+    renames = [
+        f"{quoted(*tables.temporary_name(each))} TO {quoted(*each.new_name)}"
+        for each in checked
+        if each.new_name not in tables.in_place
+    ]
+    for clause in renames if is_replicated or not renames else [", ".join(renames)]:
+        sql.rows(f"RENAME TABLE {clause}")
     names = {*tables.published, *(each.new_name for each in checked)}
     finished = [each for each in tables.remaining if each.new_name in names or not each.has_rows]
     tables.keep(finished)

@@ -39,7 +39,9 @@ def load_remaining(
         slicing = Slicing(each.parts, borders)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
-        parts += (Moving(each.chosen, each.created, part) for part in each.parts)
+        parts += (
+            Moving(each.chosen, each.created, part, each.record.is_logged) for part in each.parts
+        )
 
     def is_loaded(moving: Moving, keys: KeyRange) -> bool:
         record, slicing = loading[moving.made.id]

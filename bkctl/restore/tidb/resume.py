@@ -35,9 +35,9 @@ def adopt_objects(
         if final is not None and _is_own(each, record, final):
             if record.stage is Stage.PUBLISHED:
                 tables.published[each.new_name] = final
-            elif each.table.sequence is not None:
+            elif each.table.sequence is not None or record.is_in_place:
                 tables.adopt(each)
-        elif each.has_rows and tables.temporary_name(each) in found:
+        elif each.has_rows and not record.is_in_place and tables.temporary_name(each) in found:
             tables.adopt(each)
 
 

@@ -56,7 +56,7 @@ class LocalSlice(Struct, frozen=True):
 class PieceMade(Struct, frozen=True):
     """A worker's message that it has written a batch of SST files with rewritten table IDs.
 
-    The receiver must ingest the files in order, and then delete them.
+    The receiver must ingest the files together, and then delete them.
     """
 
     files: tuple[RecordFile, ...]
@@ -108,6 +108,17 @@ def _rewrite(
     folder: Path,
     on_files: Callable[[tuple[RecordFile, ...]], None],
 ) -> SliceMade:
+    def write(batches: Iterator[PairBatch]) -> None:
+        for files in write_records(batches, ts, folder):
+            on_files(files)
+
+    return move_slice(job, storage, write)
+
+
+def move_slice(
+    job: Slice, storage: Storage, write: Callable[[Iterator[PairBatch]], None]
+) -> SliceMade:
+    """Pass a slice's pairs with their new IDs to `write`, which must consume all of them."""
     heartbeat.note(f"table {job.name}")
     part, pairs, size = job.part, 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
@@ -121,6 +132,5 @@ def _rewrite(
                 some = batch.slice(first, first + step)
                 yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
 
-    for files in write_records(moved(), ts, folder):
-        on_files(files)
+    write(moved())
     return SliceMade(pairs if part.has_rows else 0, size)

@@ -2,10 +2,10 @@
 
 1. choose    select tables by their names at the backup timestamp, and apply the rename rules
 2. check     check that the API version and collation setting match, and that the names are free;
-             find out what can be kept of an earlier run
+             find out what can be kept of an earlier run, and what the cluster's subscribers need
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
-4. load      rewrite rows and indexes with the new IDs, and ingest them at a new commit timestamp
-5. finish    have TiDB check the indexes and count the rows, then rename the tables
+4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
+5. finish    have TiDB check the indexes, count the rows and analyze them, then rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
 
@@ -30,11 +30,13 @@ from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
+from bkctl.restore.cluster.subscribers import find_subscribers
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
 from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
+from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import (
@@ -52,15 +54,19 @@ from bkctl.restore.tidb.resume import Inspector, adopt_objects
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
+from bkctl.restore.tidb.statistics import set_statistics
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
+from bkctl.tikv.transaction import Transaction
 
 Warn = Callable[[str], None]
 
@@ -137,6 +143,7 @@ class _TableRestore:
         self._problems: dict[TableName, str] = {}
         self._unloaded: list[UnloadedTable] = []
         self._stale: list[ChosenTable] = []
+        self._changed: list[str] = []
         self._continues = False
         self._taken_up = 0
         self._check_seconds = 0.0
@@ -152,6 +159,12 @@ class _TableRestore:
         self._progress = progress
         self._records = dict(zip((e.new_name for e in chosen), progress.tables, strict=True))
         self._tables = NewTables(self._sql, chosen, progress.stamp)
+        self._tables.in_place = {name for name, e in self._records.items() if e.is_in_place}
+
+    def _find_subscribers(self) -> None:
+        into = self._request.into
+        subscribers = find_subscribers(into.pd, into.tls)
+        self._methods = LoadMethods(subscribers, self._tables, self._records)
 
     @cached_property
     def _borders(self) -> list[bytes]:
@@ -181,6 +194,11 @@ class _TableRestore:
         elif into.resume:
             raise self._checkpoint.missing_error()
         self._tables.check_absent()
+        self._find_subscribers()
+        self._methods.choose(self._source)
+        self._check_any_remains()
+        for message in (*self._methods.name_warnings(), *self._methods.gap_warnings()):
+            self._warn(message)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
         )
@@ -225,6 +243,12 @@ class _TableRestore:
             if each.table.view is not None:
                 continue
             reason = inspector.obstacle(each, record, found.get(name) if tables.has(each) else None)
+            if reason is not None and record.is_in_place and tables.has(each):
+                raise UsageError(
+                    f"cannot continue with {each.display_name}, which an earlier run has loaded in "
+                    f"part: it {reason or 'differs from the selected backup'}. Save the rows that "
+                    f"you need, run DROP TABLE {quoted(*name)}, and repeat this command"
+                )
             if reason and tables.has(each) and not resumes:
                 raise UsageError(
                     f"an earlier run of this restore did not finish, and {'.'.join(name)} {reason} "
@@ -232,6 +256,7 @@ class _TableRestore:
                 )
             if reason is not None:
                 self._stale.append(each)
+                tables.in_place.discard(each.new_name)
                 self._records[each.new_name] = TableProgress()
             if reason:
                 self._warn(f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again")
@@ -264,6 +289,8 @@ class _TableRestore:
             )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             self._complete_tables(created)
+            self._check_renames()
+            self._record_logged(created)
             interrupts.settle()
             self._publish()
         except BaseException as e:
@@ -365,26 +392,55 @@ class _TableRestore:
 
     def _complete_tables(self, created: dict[TableName, Table]) -> None:
         """Have TiDB complete and check the loaded tables. Failures are recorded per table."""
-        completer = TableCompleter(self._sql, self._tables, self._checkpoint)
+        completer = TableCompleter(
+            self._sql, self._tables, self._checkpoint, self._methods.is_replicated
+        )
         for each in self._tables.with_rows:
             name, doubted = each.new_name, self._source.has_doubted_counters(each)
             if problem := completer.complete(each, self._records[name], created[name], doubted):
                 self._problems[name] = problem
-        self._check_seconds = completer.check_seconds
+            elif not each.table.temp_table_type:
+                self._set_statistics(each, created[name])
+        self._check_seconds, self._changed = completer.check_seconds, completer.changed
         for name, found in self._read_created().items():
             if low := list(find_low_counters(completer.counters.get(name, found), found)):
                 self._problems.setdefault(name, "; ".join(low))
+
+    def _set_statistics(self, each: ChosenTable, table: Table) -> None:
+        name, record = quoted(*self._tables.temporary_name(each)), self._records[each.new_name]
+        if lack := set_statistics(self._sql, name, table, record, self._pd.tso):
+            note = f"{lack}; run: ANALYZE TABLE {quoted(*each.new_name)}"
+            self._tables.notes[each.new_name].append(note)
+
+    def _check_renames(self) -> None:
+        """Keep tables from their final names if a changefeed that began meanwhile would fail."""
+        self._find_subscribers()
+        for each in self._tables.with_rows:
+            if feed := self._methods.obstacle_to_rename(each):
+                problem = f"{feed} is new or has changed, and would not follow a RENAME TABLE"
+                self._problems.setdefault(each.new_name, problem)
+
+    def _record_logged(self, created: dict[TableName, Table]) -> None:
+        """Tell the readers of a log backup which tables it has completely."""
+        logged = (table for name, table in created.items() if self._records[name].is_logged)
+        if ids := tuple(each for table in logged for each in physical_ids(table)):
+            record = IngestRecord(self._pd.tso(), ids, is_logged=True)
+            for value in (record.value, None):
+                Transaction(self._stores, self._pd.tso(), [(record.key, value)], 1).run()
 
     def _publish(self) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
         for each in finished:
             self._records[each.new_name].stage = Stage.PUBLISHED
         self._checkpoint.save()
-        publish(self._sql, self._tables, [each for each in finished if each.has_rows])
+        checked = [each for each in finished if each.has_rows]
+        is_replicated = any(map(self._methods.is_replicated, checked))
+        publish(self._sql, self._tables, checked, is_replicated=is_replicated)
 
     def result(self, started_at: float) -> TablesResult:
         """Return each table's names, row count, size, notes and error, and the elapsed time."""
-        tables, inexact = [], list(self._source.problems)
+        tables, inexact = [], [*self._source.problems, *self._changed]
+        early = self._methods.name_warnings() if self._is_dry_run else ()
         for each in self._source.chosen:
             name = each.new_name
             problem, left_out = self._problems.get(name, ""), self._tables.left_out.get(name, "")
@@ -401,6 +457,7 @@ class _TableRestore:
                     problem,
                     ".".join(self._tables.temporary_name(each)) if problem else "",
                     left_out,
+                    () if left_out else self._methods.written_for(each),
                 )
             )
             if not self._records[name].is_exact:
@@ -414,4 +471,5 @@ class _TableRestore:
             problems=tuple(inexact),
             route=self._route,
             taken_up=self._taken_up,
+            warnings=(*early, *self._methods.gap_warnings()),
         )

@@ -1,4 +1,4 @@
-"""Defines the record by which a restore tells log backups that it ingested rows.
+"""Defines the record by which a restore tells log backups how it has loaded rows.
 
     hash bkctl:Ingested    <timestamp>    IngestRecord, JSON
 
@@ -8,6 +8,8 @@ whatever its filter. TiDB and br ignore a hash that they do not know.
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from msgspec import Struct
 
@@ -15,13 +17,20 @@ from bkctl.tidb.tablecodec import hash_range
 
 _HASH = b"bkctl:Ingested"
 INGEST_RECORDS = hash_range(_HASH)
+TEMPORARY_SUFFIX = re.compile(r"_restoring_[0-9a-f]{6,}_\d+(`|\Z)")
+"""The end of the plain or quoted name under which `restore --tidb` loads a table."""
 
 
-class IngestRecord(Struct, frozen=True):
-    """Says that keys of the tables and partitions `ids` are ingested with the timestamp `ts`."""
+class IngestRecord(Struct, frozen=True, omit_defaults=True):
+    """Says that keys of the tables and partitions `ids` are ingested with the timestamp `ts`.
+
+    With `is_logged`, nothing was ingested: transactions up to `ts` have filled these new tables,
+    each with either rows or index entries.
+    """
 
     ts: int
     ids: tuple[int, ...]
+    is_logged: bool = False
 
     @property
     def key(self) -> bytes:

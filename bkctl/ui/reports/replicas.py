@@ -26,6 +26,11 @@ _REPLACE = (
     "Until it is replaced, queries can return wrong rows, and only a backup with "
     "--compare-replicas is sure to be right. See docs/check.md."
 )
+_SEVERAL = (
+    "Several stores are damaged, and each may have the intact copy that another one lacks. Do not "
+    "remove any of them yet. Take a backup with --compare-replicas, which combines the intact "
+    "replicas, and then repair only the damaged Regions. See docs/check.md."
+)
 _UNDECIDED = (
     "Where no majority agrees, bkctl cannot tell which replica is right. Add the cluster's other "
     "stores if there are any; otherwise, save these rows with --compare-replicas --skip-damaged, "
@@ -99,8 +104,10 @@ def replica_lines(check: ReplicaCheck) -> Iterator[str]:
         yield f"  {check.gaps}"
     if check.dropped:
         yield "  the stores are still deleting dropped tables or indexes, which were left out"
-    for store_id in check.damaged_stores:
-        yield f"  Replace store {store_id}. {_REPLACE}"
+    if len(damaged := list(check.damaged_stores)) > 1:
+        yield f"  {_SEVERAL}"
+    elif damaged:
+        yield f"  Replace store {damaged[0]}. {_REPLACE}"
     if not all(each.is_decided for each in check.differences):
         yield f"  {_UNDECIDED}"
 

@@ -33,6 +33,10 @@ _SKIPS = {
     Skip.INCOMPLETE: "not compared, because keys are missing or uncertain",
     Skip.UNKNOWN_SCHEMA: "not checked, because bkctl cannot read their definitions",
     Skip.UNFINISHED_DDL: "not compared, because a DDL job is unfinished",
+    Skip.UNFINISHED_RESTORE: (
+        "not checked, because bkctl restore --tidb has not finished them (if it is no longer "
+        "running, repeat it with --resume, or drop them)"
+    ),
     Skip.UNDECODABLE: "not compared, because rows do not decode",
     Skip.MULTI_VALUED: "multi-valued indexes, only counted",
     Skip.PARTIAL: "partial indexes, only counted",

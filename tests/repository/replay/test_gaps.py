@@ -161,6 +161,17 @@ def test_a_table_that_bkctl_restored(scene):
     assert scene.doubted(NEW) == [1]
 
 
+def test_a_table_that_bkctl_restored_in_transactions_is_complete(scene):
+    scene.create("CREATE TABLE `shop`.`new_restoring_1a2b3c_0` (id INT)")
+    scene.log.put(entry(EMPTY, 1), b"0", 17, 18)
+    for table_id in (NEW, EMPTY):
+        scene.write(table_id, 1, 20)
+    record = IngestRecord(21, (NEW, EMPTY), is_logged=True)
+    scene.log.put(record.key, record.value, 22, 23)
+    scene.write(EMPTY, 1, 30)
+    assert (scene.gaps(), scene.doubted(EMPTY, 25)) == ("", [])
+
+
 def test_a_table_that_bkctl_overwrote(scene):
     record = IngestRecord(20, (PLAIN,))
     scene.log.put(record.key, record.value, 21, 22)

@@ -191,6 +191,6 @@ def test_a_stopped_store_gets_every_file_when_another_machine_resumes(
         assert (refused.code, "--checkpoint-storage" in refused.stderr) == (2, True)
         options = ("--resume", "--checkpoint-storage", place, "--json")
         done = restore(archive, cluster, tmp_path, *options)
-        assert (done.code, done.document["files_taken_up"]) == (0, 2)
+        assert (done.code, done.document["files_taken_up"]) == (0, 4)  # two pairs
         assert cluster.contents() == archive.contents[1]
         assert not cluster.findings

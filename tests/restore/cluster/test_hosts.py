@@ -188,8 +188,8 @@ def test_a_corrupt_file_is_reported_and_the_restore_resumes_once_it_is_intact(
 ):
     copy = Archive(shutil.copytree(archive.repository, tmp_path / "backups"), archive.contents)
     with LocalStorage(copy.repository) as storage:
-        files = BackupDir(storage, "b0").read_meta().files
-    damaged = copy.repository / "b0" / max(files, key=lambda file: (file.cf, file.start_key)).name
+        files = BackupDir(storage, "b1").read_meta().files
+    damaged = copy.repository / "b1" / min(files, key=lambda file: (file.cf, file.start_key)).name
     intact = damaged.read_bytes()
     damaged.write_bytes(intact[:40] + bytes([intact[40] ^ 1]) + intact[41:])
     with Cluster(tmp_path, stores=1) as cluster:
@@ -280,7 +280,7 @@ def test_a_host_that_was_cut_off_cannot_write_after_the_next_step_has_begun(
             if not steps:
                 agent.worker = replace(agent.worker, address="gone")
                 lost.append(job.job)
-            planned = job.job.argument.files[0]
+            planned = job.job.argument.groups[0][-1]
             steps.append((planned.shown_name.partition("/")[0], planned.family))
         real_send(self, job, agent)
 

@@ -24,14 +24,15 @@ pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 def test_a_trimmed_file_is_not_overwritten_by_its_pieces(
     archive: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    load = Loader.load
+    next_part = Loader._next_part
 
-    def load_and_compare(loader: Loader, path: Path, *more: str) -> None:
-        before = path.read_bytes()
-        load(loader, path, *more)
-        assert path.read_bytes() == before
+    def cut_and_compare(loader, source, *more):
+        before = source.file.path.read_bytes()
+        part = next_part(loader, source, *more)
+        assert source.file.path.read_bytes() == before
+        return part
 
-    monkeypatch.setattr(Loader, "load", load_and_compare)
+    monkeypatch.setattr(Loader, "_next_part", cut_and_compare)
     contents = archive.contents[1]
     keys = sorted(contents)[3:12]
     with Cluster(tmp_path, stores=1, bounds=keys[2::2]) as cluster:

@@ -20,6 +20,7 @@ from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.records import Write, versioned
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
@@ -146,3 +147,23 @@ def test_an_encrypted_backup_is_restored_as_plaintext(archive: Archive, tmp_path
         done = restore(encrypted, cluster, tmp_path, *keys, "--verify")
         assert done.code == 0, done.stderr
         assert cluster.contents() == archive.contents[1]
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_values_come_with_their_writes_and_import_mode_is_for_unused_clusters(
+    archive, tmp_path, monkeypatch, is_in_use
+):
+    apply, families, modes = ImportService._apply, set(), set()
+
+    def watch(service, region_id, metas):
+        families.add(tuple(each.cf_name for each in metas))
+        modes.add(service._store.is_importing)
+        apply(service, region_id, metas)
+
+    monkeypatch.setattr(ImportService, "_apply", watch)
+    keys = sorted(archive.contents[1])
+    with Cluster(tmp_path, stores=1, bounds=keys[7::20]) as cluster:
+        if is_in_use:
+            cluster.commit(keys[-1], END_TS + 1, END_TS + 2, b"theirs")
+        assert restore(archive, cluster, tmp_path, "--end-key", keys[-1].hex()).code == 0
+    assert (families - {("write",)}, modes) == ({("default", "write")}, {not is_in_use})

@@ -219,3 +219,11 @@ def test_a_backup_of_another_cluster_causes_a_warning(
     done = put_back(cluster, "--dry-run")
     assert done.code == 0
     assert re.search(r"taken from cluster \d+, but is being restored into cluster 77", done.stderr)
+
+
+@pytest.mark.parametrize(("most", "warnings"), [(10, [1, 2]), (1000, [0, 0])])
+def test_ingestion_past_a_log_backup_is_announced(cluster, monkeypatch, most, warnings):
+    monkeypatch.setattr(as_new, "MOST_KEYS", most)
+    cluster.placement.etcd = {b"/tidb/br-stream/info/a": b"", b"/tidb/br-stream/ranges/a/k": b"l"}
+    runs = put_back(cluster, "--dry-run"), put_back(cluster)
+    assert [each.stderr.count("log backup task 'a' does not get") for each in runs] == warnings

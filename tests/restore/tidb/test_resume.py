@@ -247,9 +247,9 @@ def test_a_load_is_resumed_after_each_file(
 ) -> None:
     put, seen, ingested = Importer.put, set[object](), list[object]()
 
-    def put_and_fail(importer: Importer, region, part, deadline) -> None:
-        put(importer, region, part, deadline)
-        ingested.append(part)
+    def put_and_fail(importer: Importer, region, parts, deadline) -> None:
+        put(importer, region, parts, deadline)
+        ingested.append(part := parts[-1])
         if (part.family, part.first_key) not in seen:
             seen.add((part.family, part.first_key))
             raise ClusterError("the store is gone")
@@ -260,7 +260,7 @@ def test_a_load_is_resumed_after_each_file(
         ingested.clear()
         outcome = site.restore(*ORDERS, "--resume", "--region-size", "1GiB", "--jobs", 2)
     assert_orders(site, outcome, expected)
-    assert len(ingested) < len(seen) == 5
+    assert len(ingested) < len(seen) == 4
     assert 0 < outcome.document["bytes_taken_up"] < outcome.document["tables"][0]["bytes"]
     assert outcome.document["tables"][0]["bytes"] == expected[1][0]["bytes"]
 

@@ -9,6 +9,7 @@ import json
 import socket
 import ssl
 import threading
+from base64 import b64decode, b64encode
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -156,9 +157,21 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
             raise Rejected(500, "etcdserver: request timed out")
         if path == "/resource-manager/api/v1/config/group":
             return put_resource_group(state, placement, method, json.loads(body))
+        if path == "/v3/kv/range" and placement.etcd is not None:
+            return _etcd_range(placement.etcd, json.loads(body))
         if path == "config/placement-rule":
             return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
+
+
+def _etcd_range(etcd, query):
+    start, end, limit = b64decode(query["key"]), b64decode(query["range_end"]), query["limit"]
+    found = [
+        {"key": b64encode(key).decode(), "value": b64encode(value).decode()}
+        for key, value in sorted(etcd.items())
+        if start <= key < end
+    ]
+    return {"kvs": found[:limit], "more": len(found) > limit}
 
 
 def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -> object:
@@ -182,7 +195,8 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
     if path == "version":
         return {"version": f"v{state.version}"}
     if path == "gc/safepoint":
-        return {"gc_safe_point": placement.safe_point, "service_gc_safe_points": []}
+        services = [{"service_id": each} for each in placement.service_safe_points]
+        return {"gc_safe_point": placement.safe_point, "service_gc_safe_points": services}
     if path == "stores":
         return {"stores": [_store(state, store) for store in state.stores.values()]}
     if path == "regions":

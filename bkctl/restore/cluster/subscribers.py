@@ -1,0 +1,146 @@
+"""Finds a cluster's subscribers: log backup tasks and TiCDC changefeeds. Neither sees ingestion.
+
+    /tidb/cdc/CLUSTER/NAMESPACE/changefeed/info/NAME     ChangeFeedInfo as JSON, in PD's etcd
+
+A changefeed fails for good at a RENAME TABLE from a name that its filter excludes to one that it
+selects. Source: TiCDC's cdc/puller/ddl_puller.go.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.regions.pd_server import PdRouteMissingError
+from bkctl.regions.safe_point import fetch_gc_services
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.security import Tls
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tikv.etcd import read_pairs
+from bkctl.tikv.log_task import read_tasks
+
+ALL_TABLES = KeySet.of([KeyRange(b"t", b"u")])
+_INFO = re.compile(rb"(?!__backup__/)[^/]+/[^/]+/changefeed/info/(.+)")
+_INFOS_PER_REQUEST = 16
+
+
+class LogTask(Struct, frozen=True):
+    """A br log backup task. The `keys` of one with a filter do not include any later table."""
+
+    label: str
+    keys: KeySet = ALL_TABLES
+
+    @property
+    def remedy(self) -> str:
+        """What to do after rows were ingested."""
+        return "take a full backup when the restore has finished, as the log's new base"
+
+
+class Changefeed(Struct, frozen=True):
+    """A TiCDC changefeed that is running or can be resumed.
+
+    - `tables`: its filter, or None if that is unknown.
+    - `is_mirror`: whether it applies all events of its tables to a database. Otherwise, it can
+      route or drop rows by their table's name, or skip a RENAME TABLE.
+    """
+
+    label: str
+    tables: TableFilter | None = None
+    is_mirror: bool = False
+
+    @property
+    def remedy(self) -> str:
+        """What to do after rows were ingested."""
+        return "restore the same data into its downstream too, before the application writes to it"
+
+    def takes(self, name: TableName) -> bool:
+        """Return whether the changefeed may replicate a table."""
+        return self.tables is None or self.tables.takes(*name)
+
+    def follows_rename(self, old: TableName, new: TableName) -> bool:
+        """Return whether loading `old` and renaming it gives the same result as loading `new`."""
+        taken = self.takes(old), self.takes(new)
+        return not any(taken) or (all(taken) and self.is_mirror)
+
+
+Subscriber = LogTask | Changefeed
+
+
+class Subscribers(Struct, frozen=True):
+    """All subscribers of a cluster."""
+
+    tasks: Sequence[LogTask]
+    feeds: Sequence[Changefeed]
+
+    def of_keys(self, keys: KeySet, names: Sequence[TableName] | None = None) -> list[Subscriber]:
+        """Return those that should get writes to `keys`, whose tables have `names` if known."""
+        feeds = (e for e in self.feeds if names is None or any(map(e.takes, names)))
+        return [*(e for e in self.tasks if e.keys & keys), *(feeds if keys & ALL_TABLES else ())]
+
+    def of_new_table(self, name: TableName) -> list[Subscriber]:
+        """Return those that should get the rows of a table that is created now."""
+        tasks = (each for each in self.tasks if not ALL_TABLES - each.keys)
+        return [*tasks, *(each for each in self.feeds if each.takes(name))]
+
+
+def describe_bypass(subscriber: Subscriber, what: str) -> str:
+    """Return the warning for a subscriber that misses the rows `what`, with the remedy."""
+    return f"{subscriber.label} does not get {what}, because they are ingested; {subscriber.remedy}"
+
+
+def find_subscribers(urls: str, tls: Tls | None) -> Subscribers:
+    """Ask the PD at `urls` for the subscribers; raise UsageError if it does not answer."""
+    try:
+        tasks = [
+            LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)
+            for name, own in read_tasks(urls, tls)
+        ]
+        return Subscribers(tasks, list(_changefeeds(urls, tls)))
+    except PdRouteMissingError:
+        # Without etcd's gateway, only their service GC safe points show that they exist.
+        services = fetch_gc_services(urls, tls)
+        return Subscribers(
+            [LogTask("the log backup task")] * ("log-backup-coordinator" in services),
+            [Changefeed("a TiCDC changefeed")] * any(e.startswith("ticdc") for e in services),
+        )
+
+
+class _Filter(Struct, frozen=True, rename="kebab"):
+    rules: list[str] | None = None
+    event_filters: list[object] | None = None
+
+
+class _Config(Struct, frozen=True, rename="kebab"):
+    case_sensitive: bool = False
+    filter: _Filter = _Filter()
+
+
+class _Info(Struct, frozen=True, rename="kebab"):
+    state: str = ""
+    sink_uri: str = ""
+    config: _Config = _Config()
+
+
+def _changefeeds(urls: str, tls: Tls | None) -> Iterator[Changefeed]:
+    for key, value in read_pairs(urls, tls, b"/tidb/cdc/", _INFOS_PER_REQUEST):
+        if (found := _INFO.fullmatch(key)) is None:
+            continue
+        label = f"TiCDC changefeed {found[1].decode(errors='replace')!a}"
+        try:
+            info = msgspec.json.decode(value, type=_Info)
+        except msgspec.DecodeError:
+            yield Changefeed(label)
+            continue
+        if info.state in ("finished", "removed"):
+            continue
+        config = info.config
+        if (tables := TableFilter.of_recorded(config.filter.rules or ["*.*"])) is None:
+            yield Changefeed(label)
+            continue
+        is_database = info.sink_uri.lower().startswith(("mysql", "tidb"))
+        tables = tables.case_sensitive() if config.case_sensitive else tables
+        yield Changefeed(label, tables, is_database and not config.filter.event_filters)

@@ -1,0 +1,187 @@
+"""A restore gives log backups and changefeeds the rows, and leaves the cluster as it found it."""
+
+import json
+
+import pytest
+
+from bkctl.errors import ClusterError
+from bkctl.restore.tidb import insert, load_methods, statistics
+from bkctl.tikv.transaction import Transaction
+from tests.restore.tidb import test_run
+from tests.restore.tidb.test_run import expected_orders, in_use, restore, rows_of
+from tests.support.fake_cluster.importing import ImportService
+from tests.support.fake_cluster.sql import SqlProblem
+from tests.tidb.made import number, row_key
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
+made = test_run.made
+
+LOG = {b"/tidb/br-stream/info/pitr": b"", b"/tidb/br-stream/ranges/pitr/t": b"u"}
+FILTERED_LOG = {b"/tidb/br-stream/info/pitr": b"", b"/tidb/br-stream/ranges/pitr/t1": b"t2"}
+FEED = b"/tidb/cdc/default/default/changefeed/info/standby"
+
+
+def feed(*rules, sink="mysql://standby", state="normal", events=None, exact_case=False):
+    config = {"filter": {"rules": rules, "event-filters": events}, "case-sensitive": exact_case}
+    return {FEED: json.dumps({"state": state, "sink-uri": sink, "config": config}).encode()}
+
+
+class Site:
+    def __init__(self, made, cluster, tidb, sql):
+        self.made, self.cluster, self.tidb, self.sql = made, cluster, tidb, sql
+        self.ingested, self.before = [], rows_of(cluster.contents())
+
+    def restore(self, *options):
+        options = "--filter", "shop.orders", "--jobs", "1", "--json", *options
+        return restore(self.made, self.cluster, self.sql, *options)
+
+    def statements(self, *starts):
+        return [each for each in self.sql.statements if each.startswith(starts)]
+
+    def after(self, start, action):
+        def answer(statement):
+            rows = self.tidb.answer(statement)
+            if statement.startswith(start):
+                action()
+            return rows
+
+        self.sql.answer = answer
+
+    def write(self, handle):
+        key = row_key(self.tidb.tables["shop", "orders"]["id"], number(handle))
+        self.cluster.commit(key, self.cluster.now(), self.cluster.now(), b"theirs")
+
+    def assert_exact(self, done):
+        assert done.code == 0, done.stderr
+        expected = self.before | expected_orders(self.tidb.tables["shop", "orders"]["id"])
+        assert (rows_of(self.cluster.contents()), self.cluster.locks()) == (expected, {})
+
+
+@pytest.fixture
+def site(made, tmp_path, monkeypatch):
+    apply = ImportService._apply
+
+    def watch(service, region_id, metas):
+        site.ingested.append((metas[-1].cf_name, service._store.is_importing))
+        apply(service, region_id, metas)
+
+    monkeypatch.setattr(ImportService, "_apply", watch)
+    monkeypatch.setattr(insert, "_MOST_KEYS", 20)
+    with in_use(made, tmp_path) as parts:
+        yield (site := Site(made, *parts))
+
+
+@pytest.mark.parametrize(
+    ("etcd", "is_ingested", "is_renamed"),
+    [
+        ({}, True, True),
+        (LOG, False, True),
+        (feed(), False, True),
+        (feed("shop.*", state="stopped"), False, True),
+        (feed("other.*"), True, True),
+        (feed("shop.orders", state="finished"), True, True),
+        (feed("SHOP.orders", exact_case=True), True, True),
+        (feed("SHOP.orders"), False, False),
+        (feed("shop.*", "!shop.orders"), False, False),
+        (feed("shop.*", sink="kafka://broker"), False, False),
+        (feed("shop.*", events=[{"ignore-event": ["rename table"]}]), False, False),
+        (feed("@rules.txt"), False, False),
+        ({FEED: b"?"}, False, False),
+    ],
+)
+def test_the_method_suits_the_subscribers(site, etcd, is_ingested, is_renamed):
+    site.cluster.placement.etcd = etcd
+    site.assert_exact(done := site.restore())
+    assert set(site.ingested) == ({("write", False)} if is_ingested else set())
+    assert bool(site.statements("RENAME")) == is_renamed
+    assert ("Keep the application away" in done.stderr) != is_renamed
+    assert (done.document["subscriber_warnings"], site.cluster.is_normal) == ([], True)
+
+
+def test_safe_points_show_the_subscribers_if_etcd_has_no_gateway(site):
+    holds = dict.fromkeys(["ticdc-default-1", "log-backup-coordinator"], (1, 1 << 40))
+    site.cluster.placement.service_safe_points.update(holds)
+    planned = site.restore("--dry-run").document["tables"][0]
+    assert planned["written_for"] == ["the log backup task", "a TiCDC changefeed"]
+
+
+def test_a_large_table_is_ingested_with_warnings_before_and_after(site, monkeypatch):
+    monkeypatch.setattr(load_methods, "MOST_BYTES", 100)
+    site.cluster.placement.etcd = LOG | feed()
+    warnings = site.restore("--dry-run").document["subscriber_warnings"]
+    assert "take a full backup" in warnings[0]
+    site.assert_exact(done := site.restore())
+    assert [done.stderr.count(each) for each in warnings] == [2, 2]
+    assert site.ingested
+
+
+def test_a_log_task_with_a_filter_cannot_get_a_new_table(site):
+    site.cluster.placement.etcd = FILTERED_LOG
+    assert "To log shop.orders, start a new task" in site.restore("--dry-run").stderr
+
+
+def test_replicated_tables_are_renamed_one_by_one(site):
+    site.cluster.placement.etcd = feed()
+    assert site.restore("--filter", "shop.by_id").code == 0
+    assert len(site.statements("RENAME")) == 2
+
+
+def test_a_changefeed_that_begins_during_the_restore_is_not_stopped(site):
+    etcd = site.cluster.placement.etcd = {}
+    site.after("ADMIN CHECK", lambda: etcd.update(feed("shop.orders")))
+    assert (site.restore().code, site.statements("RENAME")) == (5, [])
+
+
+@pytest.mark.parametrize("etcd", [LOG, feed("shop.orders")])
+def test_a_load_is_resumed_after_each_transaction(site, etcd, monkeypatch):
+    site.cluster.placement.etcd, run, keys = etcd, Transaction.run, []
+
+    def run_and_fail(transaction, *check):
+        run(transaction, *check)
+        if check:
+            keys.append(transaction._count)
+            raise ClusterError("the store is gone")
+
+    monkeypatch.setattr(Transaction, "run", run_and_fail)
+    done = site.restore()
+    while "the store is gone" in done.stderr:
+        done = site.restore("--resume")
+    site.assert_exact(done)
+    assert (sum(keys), site.ingested) == (len(expected_orders(1)), [])
+
+
+@pytest.mark.parametrize(("handle", "code"), [(7, 1), (1000, 8)])
+def test_a_write_to_a_table_under_its_final_name_is_kept_and_reported(site, handle, code):
+    site.cluster.placement.etcd = feed("shop.orders")
+    site.after("CREATE TABLE", lambda: site.write(handle))
+    assert site.restore().code == code
+    assert b"theirs" in site.cluster.contents().values()
+
+
+def reject(code):
+    raise SqlProblem(code, "rejected")
+
+
+def test_resume_never_drops_a_table_under_its_final_name(site):
+    site.cluster.placement.etcd = feed("shop.orders")
+    site.after("ADMIN CHECK", lambda: reject(9005))
+    assert site.restore().code == 1
+    site.write(7)
+    refused = site.restore("--resume")
+    assert (refused.code, site.statements("DROP")) == (2, [])
+    assert "was written to" in refused.stderr
+
+
+def test_a_table_is_analyzed_before_it_gets_its_name(site):
+    assert site.restore().document["tables"][0]["notes"] == []
+    assert [each[0] for each in site.statements("ANALYZE", "RENAME")] == ["A", "R"]
+
+
+@pytest.mark.parametrize("most", [100, 1 << 30])
+def test_a_table_that_is_not_analyzed_gets_its_row_count(site, monkeypatch, most):
+    monkeypatch.setattr(statistics, "MOST_ANALYZED_BYTES", most)
+    site.after("ANALYZE", lambda: reject(8175))
+    site.assert_exact(done := site.restore())
+    assert done.document["tables"][0]["notes"][0].endswith("ANALYZE TABLE `shop`.`orders`")
+    (count,) = site.statements("INSERT INTO mysql.stats_meta")
+    assert f"{site.tidb.tables['shop', 'orders']['id']}, 30, 30)" in count
