@@ -86,7 +86,8 @@ def test_rows_remain_in_the_stores_until_a_compaction(cluster):
     with cluster.sql() as sql:
         txn, rows = delete_children(sql, "passed")
         advance_safe_point(cluster)
-        undo = "undo", *cluster.db_options, "--pd", cluster.pd, "--txn", txn
+        stores = *cluster.db_options, "--priority", "normal"
+        undo = "undo", *stores, "--pd", cluster.pd, "--txn", txn
         refused = run_bkctl(*undo, "--tidb", cluster.tidb, "--apply", exit_code=2)
         assert ("tidb_gc_enable" in refused.stderr, children(sql)) == (True, [])
         lines = run_bkctl(*undo, exit_code=8).stdout.splitlines()
