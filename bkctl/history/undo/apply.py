@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import count
+from itertools import chain, count, groupby, islice
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,7 +24,10 @@ from bkctl.history.undo.steps import Action, Conflict, Group, Plan, Step
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
 
-_TRANSACTION_SECONDS = 0.05
+# The time for a transaction's statements is that of a few commits, within these bounds. Where
+# commits are slow, the application's are too, and one for each row would only add load.
+_COMMITS, _LEAST_SECONDS, _MOST_SECONDS = 3, 0.05, 0.25
+_SORTED_GROUPS, _BATCH_GROUPS = 16_384, 200
 # The first parent stays locked while the others are checked.
 _MOST_GUARDS = 8
 # The groups that are locked in one statement, and so run before the clock is read again.
@@ -68,7 +71,7 @@ class Applier:
         self._sql, self._plan, self._advance = sql, plan, advance
         self._finished = 0
         self._is_last_pass = False
-        self._most_groups = _MOST_AT_ONCE
+        self._most_groups, self._most_seconds = _MOST_AT_ONCE, _LEAST_SECONDS
         self._lasting_locks: set[str] = set()
         self._setbacks, self._lost_seconds = 0, 0.0
 
@@ -78,8 +81,8 @@ class Applier:
             finished = self._finished
             self._lasting_locks.clear()
             # Shifted values of an expression index can be reverted only in one direction.
-            for batch in self._plan.batches(backward=number % 2 == 1):
-                self._run_batch(sorted(batch, key=self._guards_of) if batch[1:] else batch)
+            for batch in self._batches(backward=number % 2 == 1):
+                self._run_batch(batch)
             if next(self._plan.groups(), None) is None:
                 return
             self._is_last_pass = self._finished == finished and not self._lasting_locks
@@ -120,10 +123,25 @@ class Applier:
                 self._plan.remaining.append((table, damage))
         self._plan.reloads.clear()
 
+    def _batches(self, *, backward: bool) -> Iterator[list[Group]]:
+        """Yield the plan's batches, regrouped so that children of the same parents are together."""
+        for action, batches in groupby(self._plan.batches(backward=backward), self._action_of):
+            if action is None:
+                yield from batches
+                continue
+            groups = chain.from_iterable(batches)
+            while some := sorted(islice(groups, _SORTED_GROUPS), key=self._guards_of):
+                for first in range(0, len(some), _BATCH_GROUPS):
+                    yield some[first : first + _BATCH_GROUPS]
+
+    def _action_of(self, batch: Sequence[Group]) -> Action | None:
+        """Return the action of a batch of single rows, some of which have checks; or else None."""
+        if any(each.size > 1 for each in batch) or not any(each.has_checks for each in batch):
+            return None
+        return next(self._plan.steps(batch[:1])).action
+
     def _guards_of(self, group: Group) -> list[str]:
-        """Return a key that sorts the children of the same parents into one transaction."""
-        steps = self._plan.steps([group] if group.has_checks else [])
-        return [each.check for each in steps if each.action is Action.GUARD]
+        return [each.check for each in self._plan.steps([group]) if each.action is Action.GUARD]
 
     def _run_batch(self, groups: list[Group]) -> None:
         """Finish the groups, except those that are left for the next pass."""
@@ -192,7 +210,7 @@ class Applier:
             locks = Locks(transaction, self._plan.database)
             if awaited is not None:
                 locks.wait_for(awaited)
-            for part in [None] if offered is None else _in_time(offered, locks):
+            for part in [None] if offered is None else _in_time(offered, locks, self._most_seconds):
                 taken += part or ()
                 for page in self._pages(part):
                     locks.add([step for _, step in page])
@@ -209,7 +227,10 @@ class Applier:
                 steps = (each for page in self._pages(taken) for each in page)
                 failed = ((group, step) for group, step in steps if locks.has_failed(step))
                 return {group: _Failure(step, is_inexact=True) for group, step in failed}
+            uncommitted = locks.seconds
             transaction.commit()
+        wanted = _COMMITS * (locks.seconds - uncommitted)
+        self._most_seconds = min(max(wanted, _LEAST_SECONDS), _MOST_SECONDS)
         for batch in [taken] if taken else self._plan.batches():
             self._finish(batch, 0)
         self._advance(rows)
@@ -279,16 +300,13 @@ class Applier:
         self._advance(rows)
 
 
-def _in_time(groups: Sequence[Group], locks: Locks) -> Iterator[Sequence[Group]]:
+def _in_time(groups: Sequence[Group], locks: Locks, seconds: float) -> Iterator[Sequence[Group]]:
     """Yield the first group, and then as many as the transaction has time for, a few at once."""
     start, stop, size = 0, 1, groups[0].size
     while start < stop:
         yield groups[start:stop]
-        # A guard takes about as long as a statement.
-        seconds = locks.seconds * (1 + locks.guards / size)
-        used = max(seconds / _TRANSACTION_SECONDS, locks.guards / _MOST_GUARDS)
-        start = stop
-        done = size
+        used = max(locks.seconds / seconds, locks.guards / _MOST_GUARDS)
+        start, done = stop, size
         for group in groups[start : start + min(start, _MOST_AT_ONCE)]:
             if used * (size + group.size) > done:
                 break

@@ -87,6 +87,13 @@ def test_transactions_are_bounded_by_time_and_followed_by_a_pause(world, cost):
     assert all(one.end < other.start for one, other in zip(world.log, world.log[1:], strict=False))
 
 
+def test_slow_commits_make_transactions_longer_up_to_a_bound(world, monkeypatch):
+    record, world.cost = world._record, 0.02
+    monkeypatch.setattr(world, "_record", lambda: (world.sleep(1), record()))
+    world.undo(world.accident)
+    assert 0.2 < max(each.end - each.start - 1 for each in world.log) <= 0.25 + 3 * world.cost
+
+
 @pytest.mark.parametrize("atomic", [False, True])
 def test_each_parent_is_locked_once_and_last(world, atomic):
     world.undo(world.accident, atomic=atomic)
