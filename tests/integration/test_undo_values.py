@@ -282,3 +282,38 @@ def test_restored_user_can_log_in(cluster, sql, way):
         pymysql.connect(host=host, port=int(port), user=user).close()
     finally:
         sql.run(f"DROP USER IF EXISTS {user}")
+
+
+@pytest.mark.parametrize(
+    ("old", "change"),
+    [
+        ("DECIMAL(4, 2)", "CHANGE v w DECIMAL(9, 3) FIRST"),
+        ("INT", "MODIFY v VARCHAR(9), ADD extra INT DEFAULT 7, DROP unused"),
+        ("VARCHAR(20)", "MODIFY v CHAR(9)"),
+    ],
+)
+def test_rows_return_as_tidb_would_have_converted_them(cluster, sql, old, change):
+    for name in ("t", "twin"):
+        sql.run(f"CREATE TABLE {name} (id INT PRIMARY KEY, v {old}, n INT, unused INT)")
+        sql.insert(name, [(1, 1.25, 1, 0), (2, -2.5, 2, 0), (3, None, 3, 0), (4, None, 4, 0)])
+    txn = commit(sql, "DELETE FROM t WHERE id = 1", "UPDATE t SET n = 0, v = IF(id = 3, 9, NULL)")
+    for name in ("t", "twin"):
+        sql.run(f"ALTER TABLE {name} {change}")
+    for _ in range(2):
+        undo(cluster, txn, "apply")
+        assert sql.run("SELECT * FROM t ORDER BY id") == sql.run("SELECT * FROM twin ORDER BY id")
+
+
+def test_altered_columns_that_prevent_an_exact_undo_are_reported(cluster, sql, way):
+    sql.run("CREATE TABLE t (id INT PRIMARY KEY, price DECIMAL(4, 2), n INT, gone INT)")
+    sql.run("INSERT INTO t VALUES (1, 1.5, 1, 1), (2, 2.26, 2, 2), (3, 3.26, 3, 3)")
+    update = "UPDATE t SET n = 0, gone = 0, price = IF(id = 3, 0, price)"
+    txn = commit(sql, "DELETE FROM t WHERE id = 1", update)
+    for change in ("MODIFY price DECIMAL(4, 1)", "DROP gone", "ADD extra INT NOT NULL"):
+        sql.run(f"ALTER TABLE t {change}")
+    sql.run("UPDATE t SET extra = id")
+    said = undo(cluster, txn, way, exit_code=8)
+    for words in ("= 1: the row returns", "= 3: a column was converted", "dropped since (gone)"):
+        assert words in said
+    rows = [b" ".join(row) for row in sql.run("SELECT * FROM t ORDER BY id")]
+    assert rows == [b"1 1.5 1 0", b"2 2.3 2 2", b"3 0.0 0 3"]

@@ -42,14 +42,7 @@ class Trial:
         found = self.stage.read(story.shape)
         listed = self._listed(history, reports, found)
         if self.knows_old_rows and not story.has_later_writes and story.shape.zone == SERVER_ZONE:
-            # A foreign key check locks the parent, and a lock remains when its writes are undone.
-            is_locked = len(story.shape.tables) > 1 and any(
-                "was locked" in each["reason"] for one in reports for each in one
-            )
-            is_excused = is_locked and story.selection is Selection.REVERSE
-            assert is_excused or not reports, (
-                f"an accident without later writes was left alone: {reports}"
-            )
+            assert not reports, f"an accident without later writes was left alone: {reports}"
         model = Model(history.commits)
         if model.allows(found, listed):
             free, left = model.count_free(found)
