@@ -45,10 +45,11 @@ class Application:
             return
         self.commits += 1
         for who, values in rows.items():
+            self.written[who].pop("last_update", None)  # TiDB has set it again
             self.written[who] |= values
 
     def _run(self):
-        while not self._stop.wait(0.1):
+        while not self._stop.wait(0.5):
             self.transact()
 
     def _rent(self, id):

@@ -2,6 +2,8 @@
 
 import re
 
+from tests.support.soak import IS_SOAK
+
 RENUMBERED = 1_000_000
 """What an accident adds to a key. The remainder tells the test which row it is."""
 
@@ -19,7 +21,7 @@ def load(sql, checkout):
         given = header.split(", ")
         names = [name for name in _columns(sql, table) if name in given]
         records = (dict(zip(given, line.split("\t"), strict=True)) for line in lines.splitlines())
-        rows = [tuple(_value(each[name]) for name in names) for each in records]
+        rows = [tuple(_value(each[name]) for name in names) for each in records if _is_kept(each)]
         for start in range(0, len(rows), 1000):
             sql.insert(f"{table} ({', '.join(names)})", rows[start : start + 1000])
     sql.run("SET foreign_key_checks = 1")
@@ -37,6 +39,12 @@ def read(sql, table, where="TRUE"):
 
 def identity(table, key):
     return table, *(int(each) % RENUMBERED for each in key)
+
+
+def _is_kept(record):
+    """Return whether to load a row. Only a soak needs the rentals that no accident touches."""
+    id = _value(record.get("rental_id", "0"))
+    return IS_SOAK or int(id or 0) <= 500 or int(record["customer_id"]) <= 12
 
 
 def _columns(sql, table):
