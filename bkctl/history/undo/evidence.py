@@ -2,7 +2,7 @@
 
 A value is distinctive if at most one row that the transaction wrote had it before, and at most one
 has it afterwards. If both exist, it links them. A unique index identifies rows, and so does a
-column that links many of them, and at least half.
+column that links many of them, and at least half. Pairs and unrelated rows always need many links.
 
     key   before    after
     1     ann, 10   ann, 0    stayed: it has kept its key and an identifying value
@@ -56,7 +56,8 @@ _SCORE = f"""
     UPDATE scores SET is_best = links = (SELECT max(links) FROM scores AS s WHERE txn = scores.txn)
 """
 # After `SET id = id + 1, code = code + 1`, a key can have the same code in another row. The other
-# values then show a way from a deleted row to an inserted one.
+# values then show a way from a deleted row to an inserted one. Among a few rows, it suffices that
+# one value passes between a row that seems to stay and one that does not.
 _FIND_STAYED = f"""
     INSERT INTO stayed SELECT target, txn FROM distinctive JOIN scores USING (txn, n)
     WHERE source AND target AND (n < 0 OR is_proven) GROUP BY target
@@ -64,8 +65,8 @@ _FIND_STAYED = f"""
 
     DELETE FROM stayed WHERE txn IN (
         SELECT txn FROM distinctive JOIN examined USING (txn)
-        WHERE size < {MANY} AND target IN (SELECT id FROM stayed)
-            AND source NOT IN (SELECT id FROM stayed)
+        WHERE size < {MANY} AND source != target
+            AND (source IN (SELECT id FROM stayed)) != (target IN (SELECT id FROM stayed))
         UNION SELECT txn FROM (
             SELECT txn, n, count(*) AS passed FROM distinctive WHERE source != target
             GROUP BY txn, n HAVING max(to_update > from_update) AND max(from_update > to_update)
@@ -78,16 +79,12 @@ _FIND_STAYED = f"""
     DELETE FROM distinctive
     WHERE source IN (SELECT id FROM stayed) OR target IN (SELECT id FROM stayed)
 """
-_FIND_PAIRS = f"""
-    INSERT INTO pairs SELECT source, target, max(n < 0 OR is_proven)
-    FROM distinctive JOIN scores USING (txn, n) WHERE source != target AND is_best
-    GROUP BY source, target;
+_FIND_PAIRS = """
+    INSERT OR IGNORE INTO pairs SELECT source, target, 1
+    FROM distinctive JOIN scores USING (txn, n) WHERE source != target AND is_best AND is_proven;
 
-    INSERT OR IGNORE INTO pairs SELECT source, target, 0 FROM distinctive JOIN examined USING (txn)
-    WHERE source != target AND (
-        size < {MANY} OR source NOT IN (SELECT source FROM pairs WHERE identifies)
-        AND target NOT IN (SELECT target FROM pairs WHERE identifies)
-    );
+    INSERT OR IGNORE INTO pairs SELECT source, target, 0 FROM distinctive WHERE source != target
+        AND source NOT IN (SELECT source FROM pairs) AND target NOT IN (SELECT target FROM pairs);
 
     INSERT INTO unrelated SELECT coalesce(source, target) FROM distinctive
     JOIN scores USING (txn, n) WHERE is_best AND is_proven AND NOT from_update AND NOT to_update

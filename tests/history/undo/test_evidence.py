@@ -105,3 +105,10 @@ def test_random_jobs_leave_hardly_any_row_without_a_later_write(code):
             else:
                 assert found[name] == (*old[name][:3], 4), seed
     assert left <= free / 100, (left, free)
+
+
+def test_row_that_took_the_key_and_code_of_a_moved_row_is_not_taken_for_it(world):
+    accident = load(world, [(60, 7, 101, 5), (1, 9001, 3, 5), *ROWS[1:]])
+    world.commit("UPDATE t SET stock = 4 WHERE id = 1")
+    damaged = world.table("t")
+    assert (world.undo(accident).total("conflicts"), world.table("t")) == (2, damaged)
