@@ -7,7 +7,7 @@ Use a test cluster. The program creates the database undo_latency as root, and d
 Each of the application's transactions updates a customer and inserts a payment, whose foreign keys
 lock the customer and a shop. Transactions are due at a fixed rate, and the latency counts from that
 time, so a stall delays all that are due meanwhile. The exit code is 1 if a transaction fails, the
-rows differ, or the p99 latency during the undo exceeds three times that of before and after.
+rows differ, or the p99 latency during the undo exceeds three times that before or after it.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def measure(sql: SqlClient, options: argparse.Namespace) -> bool:
     for name, latencies in phases.items():
         figures = (f"{percentile(latencies or [math.nan], each):.1f}" for each in (0.5, 0.99, 1))
         print(f"| {name} | {len(latencies):,} | {' | '.join(figures)} |")
-    usual = percentile(phases["before"] + phases["after"], 0.99)
+    usual = min(percentile(phases[name], 0.99) for name in ("before", "after"))
     ratio = percentile(phases["during"], 0.99) / usual
     errors, is_exact = [code for *_, code in samples if code], sql.rows(old_rows) == expected
     print(

@@ -28,8 +28,8 @@ from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
 # commits are slow, the application's are too, and one for each row would only add load.
 _COMMITS, _LEAST_SECONDS, _MOST_SECONDS = 3, 0.05, 0.25
 _SORTED_GROUPS, _BATCH_GROUPS = 16_384, 200
-# The first parent stays locked while the others are checked.
-_MOST_GUARDS = 8
+# A parent stays locked while the other guards run, and during the commit, which grows with the rows.
+_MOST_GUARDS, _MOST_GUARDED_ROWS = 6, 12
 # The groups that are locked in one statement, and so run before the clock is read again.
 _MOST_AT_ONCE = 16
 _GROUPS_AFTER_LOCK = 4
@@ -222,7 +222,6 @@ class Applier:
                     if failures := _run_page(transaction, page):
                         return failures
             transaction.run(MARK)
-            unguarded = locks.seconds if awaited is None else 0
             if not locks.check_guards():
                 steps = (each for page in self._pages(taken) for each in page)
                 failed = ((group, step) for group, step in steps if locks.has_failed(step))
@@ -235,7 +234,7 @@ class Applier:
             self._finish(batch, 0)
         self._advance(rows)
         if taken and locks.guards:  # the next transaction can need the same parents
-            _pause(locks.seconds - unguarded)
+            _pause(locks.seconds)
         return {}
 
     def _pages(self, groups: Sequence[Group] | None) -> Iterator[list[tuple[Group, Step]]]:
@@ -305,7 +304,9 @@ def _in_time(groups: Sequence[Group], locks: Locks, seconds: float) -> Iterator[
     start, stop, size = 0, 1, groups[0].size
     while start < stop:
         yield groups[start:stop]
-        used = max(locks.seconds / seconds, locks.guards / _MOST_GUARDS)
+        used = locks.seconds / seconds
+        if locks.guards:
+            used = max(used, locks.guards / _MOST_GUARDS, size / _MOST_GUARDED_ROWS)
         start, done = stop, size
         for group in groups[start : start + min(start, _MOST_AT_ONCE)]:
             if used * (size + group.size) > done:
