@@ -28,7 +28,7 @@ from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
 # commits are slow, the application's are too, and one for each row would only add load.
 _COMMITS, _LEAST_SECONDS, _MOST_SECONDS = 3, 0.05, 0.25
 _SORTED_GROUPS, _BATCH_GROUPS = 16_384, 200
-# A parent stays locked while the other guards run, and during the commit, which grows with the rows.
+# A parent stays locked during the other guards and the commit, which grows with the rows.
 _MOST_GUARDS, _MOST_GUARDED_ROWS = 6, 12
 # The groups that are locked in one statement, and so run before the clock is read again.
 _MOST_AT_ONCE = 16
