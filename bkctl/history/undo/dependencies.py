@@ -60,13 +60,12 @@ _TIE_HANDOVERS = f"""
         WHERE role IN ({Role.UNIQUE:d}, {Role.RELATED:d}) AND current < wanted
     )
 """
-# A deleted row that passed no value on may have been replaced by a row that was then changed,
-# and so has taken no value either.
+# A deleted row that passed no value on may have been replaced by a row that was then changed.
 _TIE_REPLACEMENTS = """
     INSERT OR IGNORE INTO ties SELECT token, id FROM replacements
-    WHERE id NOT IN (SELECT id FROM ties) AND token IN (
-        SELECT token FROM replacements WHERE id NOT IN (SELECT id FROM ties)
-        GROUP BY token HAVING max(is_insert) AND max(NOT is_insert)
+    WHERE (is_insert OR id NOT IN (SELECT id FROM ties)) AND token IN (
+        SELECT token FROM replacements GROUP BY token
+        HAVING max(is_insert) AND max(NOT is_insert AND id NOT IN (SELECT id FROM ties))
     )
 """
 # The walk alternates between rows and tokens, so that it visits each of them once.

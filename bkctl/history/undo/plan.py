@@ -248,7 +248,11 @@ class _Planner:
             write = each.write
             if each.is_lock:
                 is_later = row.since and write.author == Author.OTHER
-                if is_later and not self._parent_locks.is_check(each.txn, constraints, row.current):
+                # The new child of a row that may have moved can belong to another key.
+                if is_later and (
+                    is_exchanged
+                    or not self._parent_locks.is_check(each.txn, constraints, row.current)
+                ):
                     row.add_lock(write.ts)
                 continue
             row.add(write)

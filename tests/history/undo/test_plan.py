@@ -277,3 +277,21 @@ def test_same_value_with_a_new_update_time_is_noticed_after_the_planning(write, 
         accident = world.commit("UPDATE t SET active = 0, updated = 2")
         plan = world.undo(accident, race=f"UPDATE t SET {write}, updated = 3")
         assert (world.table("t"), plan.is_exact) == ([row], write == "v = 6")
+
+
+def test_equal_parent_under_a_shifted_key_keeps_its_later_child(world):
+    accident = world.commit(*SHIFT, "INSERT INTO p VALUES (1, 71, 0)", rewritten=("p", 1))
+    world.commit("INSERT INTO child VALUES (1, 1, 0)", locked=[("p", 1)])
+    damaged = world.table("p")
+    assert (world.undo(accident).is_exact, world.table("p")) == (False, damaged)
+
+
+def test_row_that_was_shifted_and_replaced_depends_on_its_successor(world):
+    world.commit("INSERT INTO h (u, v) VALUES (1, 1), (3, 3)")
+    accident = world.commit(
+        "UPDATE h SET u = 5 WHERE u = 3",
+        "UPDATE h SET u = 3 WHERE u = 1",
+        "REPLACE INTO h (u, v) VALUES (3, 2)",
+    )
+    world.commit("UPDATE h SET v = 9 WHERE u = 3")
+    assert (world.undo(accident).is_exact, world.table("h")) == (False, [(3, 9), (5, 3)])

@@ -42,7 +42,14 @@ class Trial:
         found = self.stage.read(story.shape)
         listed = self._listed(history, reports, found)
         if self.knows_old_rows and not story.has_later_writes and story.shape.zone == SERVER_ZONE:
-            assert not reports, f"an accident without later writes was left alone: {reports}"
+            # The lock of a foreign key check on a parent that may have moved outlasts its undo.
+            is_locked = len(story.shape.tables) > 1 and any(
+                "was locked" in each["reason"] for one in reports for each in one
+            )
+            is_excused = is_locked and story.selection is Selection.REVERSE
+            assert is_excused or not reports, (
+                f"an accident without later writes was left alone: {reports}"
+            )
         model = Model(history.commits)
         if model.allows(found, listed):
             free, left = model.count_free(found)
