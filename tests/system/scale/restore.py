@@ -116,7 +116,7 @@ class Dask:
     def submit(self, worker, store, function, *arguments):
         if function is bridge.run_job:
             token, parcel = arguments[2:]
-            key = parcel.open().job.argument.files[0].keys.start_key
+            key = parcel.open().job.argument.groups[0][0].keys.start_key
             self.jobs[store] += 1
             self.near += store in self._pd.stores_of(key)
             self.sent_bytes += len(pickle.dumps(parcel))
