@@ -30,7 +30,7 @@ def main() -> None:
     gc.set_threshold(200_000)
     try:
         if sys.argv[1:2] == ["__worker"]:  # started over SSH by a command with --topology
-            from bkctl.source.topology import host_worker
+            from bkctl.remote.topology import host_worker
 
             sys.exit(host_worker.main(sys.argv[2:]))
         from bkctl.cli import app

@@ -10,7 +10,7 @@ from msgspec import Struct
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
+    from bkctl.raft.open_store import OpenStore
     from bkctl.store.datadir.tikv_config import TikvConfig
 
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.salvaged_stores import SalvagedStores
 from bkctl.codec.tso import parse_timestamp
 from bkctl.doctor.cluster_facts import ClusterFacts, cluster_facts
 from bkctl.doctor.data_share import SizeProfile, size_profile
@@ -22,6 +21,7 @@ from bkctl.errors import (
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.process.host_errors import read_failure
+from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.assess import open_salvaged
 from bkctl.source.plan.assignment import assign

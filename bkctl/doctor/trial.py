@@ -11,10 +11,6 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.stores import Stores
-from bkctl.consistency.report import RowReport
-from bkctl.consistency.scans import Specify
-from bkctl.consistency.stores import FirstPass
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -25,6 +21,7 @@ from bkctl.errors import (
 )
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.phases import phase
+from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
@@ -50,6 +47,9 @@ from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
+from bkctl.verify.rows.report import RowReport
+from bkctl.verify.rows.scans import Specify
+from bkctl.verify.rows.stores import FirstPass
 
 _NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError)
 _NOWHERE = StorageSpec("noop")

@@ -31,6 +31,7 @@ from bkctl.process.events import Listener, Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
+from bkctl.remote.topology.backup_hosts import BackupHosts
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.lost_keys import TablesByKey
@@ -41,7 +42,6 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import Output
 from bkctl.source.model.range_progress import finished_span
 from bkctl.source.scan.chain import PlannedChain
-from bkctl.source.topology.backup_hosts import BackupHosts
 from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo

@@ -1,1 +1,1 @@
-"""Operate on existing backups: verify, compare, merge, copy and download them."""
+"""Merge, copy and download existing backups."""

@@ -12,8 +12,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
-from bkctl.maintain.check.chain import load_checked_chain
-from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
 from bkctl.maintain.fetch.download import PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
@@ -37,6 +35,8 @@ from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END
+from bkctl.verify.files.chain import load_checked_chain
+from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

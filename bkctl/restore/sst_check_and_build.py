@@ -17,7 +17,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import PlannedFile, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
@@ -25,6 +24,7 @@ from bkctl.process.shortage import describe_failure
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
+from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -21,8 +21,8 @@ from bkctl.errors import ClusterError, GcPassedError, UsageError
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from bkctl.clients.pd import PdClient
     from bkctl.source.dispatch.resolve_locks import OnlineCluster
-    from bkctl.tikv.pd import PdClient
 
 HELD_SECONDS = 300
 """The TTL of each renewal during a backup, long enough to survive a restart of PD."""
@@ -207,7 +207,7 @@ class GcHold:
         self._seconds = 0
 
     def _connect(self) -> PdClient:
-        from bkctl.tikv.pd import PdClient
+        from bkctl.clients.pd import PdClient
 
         if self._pd is None:
             self._pd = PdClient(self._cluster.pd, self._cluster.tls, seconds=_PD_SECONDS)

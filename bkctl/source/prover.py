@@ -4,7 +4,7 @@
     2. prove      that each of its replicas has every acknowledged write
     3. flush      its memtables, if the WAL is large and the user allows it
 
-The snapshot follows, and `bkctl.cluster.raft_apply.proved` accepts its replicas. If step 1 or 2
+The snapshot follows, and `bkctl.raft.raft_apply.proved` accepts its replicas. If step 1 or 2
 fails, the store is read with its Raft log. If step 3 fails, its WAL is read. This does not replace
 the settled TSO, which must be taken first.
 """
@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.replica_choice import is_by_proof
 from bkctl.errors import ClusterError, UsageError
+from bkctl.raft.replica_choice import is_by_proof
 from bkctl.store.datadir.layout import is_in_use, locate
 from bkctl.store.datadir.owner import Owner, Proof, find_owner
 from bkctl.store.open_store import OnHost, Prover, SourceOptions
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
+    from bkctl.clients.pd import PdClient, StoreInfo
+    from bkctl.raft.open_store import OpenStore
     from bkctl.regions.region import Region
     from bkctl.security import Tls
-    from bkctl.tikv.pd import PdClient, StoreInfo
 
 # A smaller WAL is cheaper to read than the compaction that a few more level 0 files cause.
 _LARGE_WAL = 64 << 20
@@ -52,7 +52,7 @@ class ClusterProver:
         options = replace(options, proof=None)
         if self._is_pd_down or not options.can_use_proof or not on_host(_is_running):
             return options
-        from bkctl.tikv.pd import PdClient
+        from bkctl.clients.pd import PdClient
 
         try:
             pd = PdClient(self._endpoints, self._tls, seconds=_PD_SECONDS)
@@ -85,7 +85,7 @@ class ClusterProver:
     def _prove(
         self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
     ) -> Proof:
-        from bkctl.tikv.replica_reads import ReplicaReads
+        from bkctl.clients.replica_reads import ReplicaReads
 
         with self._lock:
             # One listing serves each store once. A later snapshot needs the Regions moved to it.
@@ -103,7 +103,7 @@ class ClusterProver:
     def _flush(
         self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
     ) -> None:
-        from bkctl.tikv.flush import FlushFailedError, flush_store, turn_to_flush
+        from bkctl.clients.flush import FlushFailedError, flush_store, turn_to_flush
 
         name = f"store {store.id} at {store.address}, with {owner.wal_bytes >> 20:,} MiB of WAL,"
         try:

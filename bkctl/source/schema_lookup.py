@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.stores import Stores
 from bkctl.errors import (
     BkctlError,
     CancelledError,
@@ -25,6 +24,7 @@ from bkctl.errors import (
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
+from bkctl.raft.stores import Stores
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys

@@ -25,7 +25,7 @@ from bkctl.source.scan.renewal import despite_releases, have_released, require_g
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.repository.backupmeta.key_set import UncoveredKeys
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope

@@ -142,7 +142,7 @@ class SourceOptions(Struct, frozen=True):
     - `point_in_time`: whether to ignore a corrupt tail of the MANIFEST or WAL, as TiKV would,
       instead of failing.
     - `api_version`: the TiKV API version to assume instead of the store's own.
-    - `raft_log`: how much of the Raft log is applied (see `bkctl.cluster.replayed_store`).
+    - `raft_log`: how much of the Raft log is applied (see `bkctl.raft.replayed_store`).
     - `raft_dir`: the Raft log's directory, if that is not next to the KV RocksDB.
     - `master_key`: the key file of a store that is encrypted at rest, or None to use the one in
       TiKV's configuration.

@@ -34,9 +34,9 @@ from pathlib import Path
 from typing import Protocol
 
 from bkctl.bench.measure import Measured, run_bkctl, run_measured
+from bkctl.clients.sql import SqlClient, SqlServer
 from bkctl.errors import BkctlError
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tikv.sql import SqlClient, SqlServer
 from examples.benchmark.local_cluster import KINDS, Cost, LocalCluster
 from examples.benchmark.tpcc_workload import Workload
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import psutil
 
 from bkctl.bench.measure import Measured
+from bkctl.clients.sql import SqlClient
 from bkctl.errors import UsageError
-from bkctl.tikv.sql import SqlClient
 
 KINDS = ("tikv", "tidb", "pd")
 

@@ -15,8 +15,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from queue import SimpleQueue
 
+from bkctl.clients.sql import SqlClient, SqlServer, SqlTransaction
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tikv.sql import SqlClient, SqlServer, SqlTransaction
 
 _SESSIONS = 16
 _DISTRICTS, _CUSTOMERS, _ITEMS, _LINES = 10, 3000, 100_000, 10

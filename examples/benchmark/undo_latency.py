@@ -23,7 +23,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
-from bkctl.tikv.sql import SqlClient, SqlServer, StatementRejectedError
+from bkctl.clients.sql import SqlClient, SqlServer, StatementRejectedError
 
 DATABASE = "undo_latency"
 SCHEMA = (

@@ -14,10 +14,7 @@ from msgspec import structs
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
-from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.process.events import DoneRange
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
@@ -31,6 +28,9 @@ from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from examples.make_store import END_TS, MID_TS, Made, make_store, region_map_of
 from tests.storage.clouds import Endpoints, url_of
 from tests.store.at_rest import EncryptedStore, encrypt_store

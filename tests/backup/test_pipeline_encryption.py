@@ -10,16 +10,16 @@ import pytest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import KEY_SIZES, Cipher
 from bkctl.errors import UsageError
-from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.result import Verification
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.format.footer import is_magic
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.result import Verification
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.oracles import OracleLine, read_oracle, require_shared

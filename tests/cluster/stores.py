@@ -1,7 +1,7 @@
 """The simulated stores after a power failure, as directories and as input to replica selection.
 
 Each Raft log is complete, each KV store reverts to some point after its last sync, and commit
-indexes are persisted late. `Led` replaces `bkctl.cluster.raft_apply.replayer.RaftReplayer`, using
+indexes are persisted late. `Led` replaces `bkctl.raft.raft_apply.replayer.RaftReplayer`, using
 an in-memory KV store instead of a subprocess.
 """
 
@@ -16,18 +16,18 @@ from unittest import mock
 
 import rocksdict
 
-from bkctl.cluster.raft_apply import rocks_kv
-from bkctl.cluster.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-from bkctl.cluster.raft_log.locate import EnginePlace
-from bkctl.cluster.regions import ClusterRegions, cluster_regions
-from bkctl.cluster.replica_choice import Choice
-from bkctl.cluster.replica_selection import Election
 from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.raft.raft_apply import rocks_kv
+from bkctl.raft.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.raft_log.locate import EnginePlace
+from bkctl.raft.regions import ClusterRegions, cluster_regions
+from bkctl.raft.replica_choice import Choice
+from bkctl.raft.replica_selection import Election
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from tests.cluster.machine import Replica, Store
-from tests.cluster.raft_log.writer import Batch, FileWriter
+from tests.raft.raft_log.writer import Batch, FileWriter
 
 FAMILIES = ("default", "lock", "write", "raft")
 CLUSTER_ID = 7
@@ -110,7 +110,7 @@ def write_rocksdb(left: Left) -> Path:
 
 
 class MemoryKv:
-    """A `bkctl.cluster.raft_apply.kv.KvStore`."""
+    """A `bkctl.raft.raft_apply.kv.KvStore`."""
 
     def __init__(self, records: dict[tuple[str, bytes], bytes]) -> None:
         self.data = dict(records)

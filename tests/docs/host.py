@@ -28,9 +28,9 @@ from typing_extensions import Self
 
 from examples.tikv_store import TikvStore
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_replica_selection import VOTERS, left_of, region_of
 from tests.cluster.writes import KEYS, a_write
 from tests.docs.blocks import plain_commands
+from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.storage.servers import gcs_server
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster

@@ -20,7 +20,7 @@ from bkctl.history.undo import table_writes
 from bkctl.history.undo.steps import Plan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.log import part_reader, sorting
+from bkctl.pitr.log import part_reader, sorting
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.tablecodec import META, TablePart
 from tests.history.sources.test_repository import backup, from_log

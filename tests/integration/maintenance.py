@@ -6,8 +6,8 @@ from datetime import datetime, timezone
 
 import grpc
 
+from bkctl.clients.pd import PdClient
 from bkctl.codec.varint import encode_uvarint
-from bkctl.tikv.pd import PdClient
 from tests.integration.cluster import Cluster
 
 _KV_DB, _FORCE_BOTTOMMOST = 1, 1

@@ -6,12 +6,12 @@ import threading
 
 import pytest
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.reading import pages_at, pairs_of
+from bkctl.clients.tikv import StoreClient
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.errors import GcPassedError
 from bkctl.tidb.tablecodec import TablePart
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import pages_at, pairs_of
-from bkctl.tikv.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import collect_garbage, compact
 

@@ -39,7 +39,7 @@ TIKV = """
 """
 WITHOUT_PROOF = """
 import runpy
-from bkctl.tikv.replica_reads import ReplicaReads
+from bkctl.clients.replica_reads import ReplicaReads
 ReplicaReads._answers = lambda self, batch, ts: range(len(batch))
 runpy.run_module("bkctl", run_name="__main__")
 """

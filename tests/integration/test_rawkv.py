@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.raw_writes import RawChange, write_raw
-from bkctl.tikv.reading import pairs_of, raw_pages
-from bkctl.tikv.tikv import StoreClient
+from bkctl.clients.pd import PdClient
+from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.reading import pairs_of, raw_pages
+from bkctl.clients.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, br
 

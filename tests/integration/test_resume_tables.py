@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bkctl.clients.sql import SqlServer
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestoreRequest
@@ -14,7 +15,6 @@ from bkctl.restore.tidb.session import RestoreSession
 from bkctl.storage.url import parse_storage
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tikv.sql import SqlServer
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl
 from tests.support.inline_execution import at_once

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients import settled_tso
 from bkctl.errors import ClusterError, UsageError
 from bkctl.source import gc_hold
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import HELD_SECONDS, GcHold
-from bkctl.tikv import settled_tso
+from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
-from tests.regions.fake_pd import answering, fake_pd
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.placement import CLUSTER_ID

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.check.file import Finding, PairCheck, group_files_by_range
-from bkctl.maintain.check.metadata import check_metadata
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.format.write import parse_write
@@ -18,6 +16,8 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.storage.local import LocalStorage
+from bkctl.verify.files.file import Finding, PairCheck, group_files_by_range
+from bkctl.verify.files.metadata import check_metadata
 from tests.support.plain_readers import count_record
 
 START_TS, END_TS = 0, 100

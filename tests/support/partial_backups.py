@@ -11,6 +11,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from bkctl.mvcc.format.write import PUT
+from bkctl.pitr.log.versions import LogVersion
+from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import (
     ALL_KEYS,
@@ -20,9 +22,7 @@ from bkctl.repository.backupmeta.key_set import (
     UncoveredKeys,
 )
 from bkctl.repository.backupmeta.meta import encode_meta
-from bkctl.repository.log.versions import LogVersion
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.repository.replay.sst_files import BackupFiles
 from bkctl.storage.local import LocalStorage
 
 

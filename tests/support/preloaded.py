@@ -11,7 +11,7 @@ import bkctl
 gc.disable()
 for _module in pkgutil.walk_packages(bkctl.__path__, "bkctl."):
     # Dask and gRPC are heavy, and few tests' business.
-    if not _module.name.startswith(("bkctl.source.dask", "bkctl.codec.proto", "bkctl.__main__")):
+    if not _module.name.startswith(("bkctl.remote.dask", "bkctl.codec.proto", "bkctl.__main__")):
         importlib.import_module(_module.name)
 
 # As in a process that is forked (`bkctl.process.processes`).

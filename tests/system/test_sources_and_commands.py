@@ -13,9 +13,9 @@ import pytest
 import rocksdict
 
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_replica_selection import VOTERS, left_of, region_of
+from tests.raft.test_replica_selection import VOTERS, left_of, region_of
+from tests.remote.dask.machines import dask_cluster
 from tests.restore.rows import rows_of
-from tests.source.dask.machines import dask_cluster
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster

@@ -26,8 +26,8 @@ from bkctl.store.open_store import Source
 from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
     from bkctl.codec.cipher import Cipher
+    from bkctl.raft.stores import Stores
 
 BY_TABLE = "by-table"
 """The setting that is true if files are split by table (`bkctl.source.worker.file_rotation`)."""

@@ -40,8 +40,8 @@ from bkctl.store.open_store import Source
 from bkctl.store.scan.decoded_blocks import KIND_BITS
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
     from bkctl.codec.strings import U64
+    from bkctl.raft.stores import Stores
     from bkctl.source.model.base import Base
     from bkctl.sst.read.batch_decoder import Columns
     from bkctl.store.format.manifest import LiveFile

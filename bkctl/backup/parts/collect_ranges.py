@@ -10,7 +10,7 @@ from bkctl.backup.parts.finished_ranges import StoreCheckpoint, read_finished
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
-from bkctl.cluster.regions import Refusal
+from bkctl.raft.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report import PartNote
 from bkctl.repository.backupmeta.key_set import Content, KeyRange

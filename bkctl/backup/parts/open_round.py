@@ -17,10 +17,10 @@ from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.register import identify, reserve_backup
 from bkctl.backup.parts.settings import PartSettings, find_round_settings
 from bkctl.backup.request import BackupRequest
-from bkctl.cluster.replayed_store import RaftSource
-from bkctl.cluster.replica_selection import Candidate
-from bkctl.cluster.stores import open_stores
 from bkctl.errors import SourceError
+from bkctl.raft.replayed_store import RaftSource
+from bkctl.raft.replica_selection import Candidate
+from bkctl.raft.stores import open_stores
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import of_store, repository_lock
 from bkctl.storage.base import Storage, map_concurrently

@@ -1,6 +1,6 @@
 """Select replicas from the store states that per-store backups have recorded.
 
-This is the algorithm of `bkctl.cluster.replica_selection`, coordinated through files. Each store
+This is the algorithm of `bkctl.raft.replica_selection`, coordinated through files. Each store
 applies its Raft log as far as the recorded states show it to be committed, and records its new
 state. Selection is finished when no store has committed entries left to apply. The states need not
 be recorded at the same time: Raft's guarantees hold for logs from any moments, and so cover all
@@ -17,9 +17,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.parts.state import PartState
-from bkctl.cluster.regions import ClusterRegions, cluster_regions
-from bkctl.cluster.replica_choice import Choice, choose
-from bkctl.cluster.spread import spread_over_stores
+from bkctl.raft.regions import ClusterRegions, cluster_regions
+from bkctl.raft.replica_choice import Choice, choose
+from bkctl.raft.spread import spread_over_stores
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.catalog.file_stats import parse_origin
 

@@ -24,12 +24,12 @@ from bkctl.backup.pipeline import (
     find_start,
 )
 from bkctl.backup.request import BackupRequest
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-from bkctl.cluster.replayed_store import RaftSource
-from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, GcPassedError, UsageError
 from bkctl.process.events import Routine
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.replayed_store import RaftSource
+from bkctl.raft.replica_selection import Candidate
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.source.model.base import Base

@@ -15,9 +15,9 @@ from typing import Protocol
 
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-from bkctl.cluster.replica_selection import Candidate
 from bkctl.errors import CancelledError
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.replica_selection import Candidate
 from bkctl.source.dispatch.lock_retry import Timeout, pause_for
 
 _PAUSE_SECONDS = 2.0

@@ -102,7 +102,7 @@ def _settled(request: BackupRequest, notify: Callable[[str], None]) -> BackupReq
     cluster, end_ts = request.cluster, request.scope.end_ts
     if cluster is None or cluster.settled is None or cluster.settled.ts >= end_ts:
         return request
-    from bkctl.tikv.settled_tso import take_settled_tso
+    from bkctl.clients.settled_tso import take_settled_tso
 
     settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=end_ts)
     return replace(request, cluster=replace(cluster, settled=settled))

@@ -34,9 +34,9 @@ from bkctl.backup.parts.remedies import run_again, run_first
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.parts.table_keys import META_KEYS
-from bkctl.cluster.replica_choice import is_by_proof
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
+from bkctl.raft.replica_choice import is_by_proof
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints

@@ -13,7 +13,7 @@
 is the SHA-256 of the backup's settings. Keys are encoded keys in hexadecimal. `voters` and
 `outgoing` are space-separated store IDs; `peers` and `merge_target` are colon-separated pairs of
 numbers. `decided` is the conf_ver of the peers that showed the entire log to be committed
-(`bkctl.cluster.replica_selection`), or null.
+(`bkctl.raft.replica_selection`), or null.
 
 In format 2, the Raft log was not read, and each Region has `is_proved`. Earlier releases refuse it,
 as they would count the store toward a quorum.
@@ -30,10 +30,10 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field, structs
 
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-from bkctl.cluster.replica_choice import is_by_proof
 from bkctl.codec.json_struct import Count, FieldError, convert, read_struct
 from bkctl.errors import CorruptionError
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.replica_choice import is_by_proof
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.storage.stored import StoredObject

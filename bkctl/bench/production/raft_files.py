@@ -1,4 +1,4 @@
-"""Encode Raft entries, and write Raft Engine's files; see `bkctl.cluster.raft_log.batch`."""
+"""Encode Raft entries, and write Raft Engine's files; see `bkctl.raft.raft_log.batch`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import lz4.block
 
 from bkctl.bench.production.stencil import Field, Parts, sized
 from bkctl.bench.production.tables import TERM, Region
-from bkctl.cluster.raft_log.batch import CHECKSUM_SIZE, HEADER, LZ4, NONE
-from bkctl.cluster.raft_log.log_file import MAGIC
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import encode_uvarint
+from bkctl.raft.raft_log.batch import CHECKSUM_SIZE, HEADER, LZ4, NONE
+from bkctl.raft.raft_log.log_file import MAGIC
 
 Batch = tuple[bytes, bytes]
 """The uncompressed entries and the items of a batch."""

@@ -18,9 +18,9 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
-    from bkctl.source.dask.cluster_file import ClusterStore
+    from bkctl.remote.dask.cluster_file import ClusterStore
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.topology.executor import RemoteCluster
 
     RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"
     """Stores on other machines, which are listed either by --cluster or by --topology."""
@@ -87,7 +87,7 @@ class Executors(OptionGroup, frozen=True):
                 raise UsageError(
                     f"{option_name} cannot be used with --executor dask://; {alternative}"
                 )
-        from bkctl.source.dask.cluster_file import read_cluster
+        from bkctl.remote.dask.cluster_file import read_cluster
 
         stores = read_cluster(required("--cluster", self.cluster))
         scheme = "tls" if match["tls"] else "tcp"
@@ -131,7 +131,7 @@ def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
     from bkctl.source.dispatch.local_executor import backup_workers
 
     if request.others:  # Otherwise, each store's helper would load these modules again.
-        import_module("bkctl.cluster.raft_apply.apply_process")
+        import_module("bkctl.raft.raft_apply.apply_process")
     with backup_workers(jobs) as workers, spare_helpers(3 * (1 + len(request.others))):
         yield workers
 
@@ -147,7 +147,7 @@ def dask_workers(
         return remote_workers(choice, request.storage)
     if not choice.is_encrypted:
         _refuse_secrets(request)
-    from bkctl.source.dask.executor import dask_executor
+    from bkctl.remote.dask.executor import dask_executor
 
     return dask_executor(choice.address, choice.stores)
 

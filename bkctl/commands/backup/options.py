@@ -345,7 +345,7 @@ class BackupOptions(OptionGroup, frozen=True):
         window, cluster = self.window, request.cluster
         if cluster is None or self.raw.raw or window.end < parse_timestamp("now") - IN_FLIGHT:
             return request
-        from bkctl.tikv.settled_tso import take_settled_tso
+        from bkctl.clients.settled_tso import take_settled_tso
 
         settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0)
         if settled is None:

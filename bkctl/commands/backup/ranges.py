@@ -40,15 +40,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bkctl import security
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest, WindowReader
     from bkctl.source.plan.build_plan import CheckedPlan
     from bkctl.source.stores import StoreSource
-    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
 

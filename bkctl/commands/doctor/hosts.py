@@ -17,7 +17,7 @@ from bkctl.process.phases import phase
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Rescue
     from bkctl.doctor.store_check import StoreCheck
-    from bkctl.source.topology.executor import RemoteCluster, TopologyExecutor
+    from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.store.open_store import SourceOptions
 
 
@@ -54,7 +54,7 @@ class Hosts(Struct, frozen=True):
 
     def cluster_of(self, rescue: Rescue) -> RemoteCluster:
         """Return the cluster with only the stores of `rescue`."""
-        from bkctl.source.topology.selection import select_instances
+        from bkctl.remote.topology.selection import select_instances
 
         listed = self.cluster.topology
         kept = [each.advertised_address for host in listed.hosts for each in host.instances]

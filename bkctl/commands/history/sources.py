@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from bkctl.history.model import History
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.history.sources.stores import StoreHistory
-    from bkctl.repository.log.backup import LogBackup
+    from bkctl.pitr.log.backup import LogBackup
     from bkctl.source.model.request import SourceRequest
 
 # TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
@@ -327,8 +327,8 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
     """
     from bkctl.history.sources.joined import JoinedHistory
     from bkctl.history.sources.log import log_history
-    from bkctl.repository.log.base import earliest_base_end
-    from bkctl.repository.replay.witnesses import running_cluster
+    from bkctl.pitr.log.base import earliest_base_end
+    from bkctl.pitr.replay.witnesses import running_cluster
 
     cipher = sources.encryption.cipher()
     with contextlib.ExitStack() as stack:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.clients.sql import SqlClient, SqlError
 from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, only_if_given
 from bkctl.commands.history.selection import Selection
@@ -20,7 +21,6 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.errors import ClusterError, GcPassedError, UsageError
-from bkctl.tikv.sql import SqlClient, SqlError
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count

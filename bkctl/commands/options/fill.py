@@ -12,7 +12,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.repository.replay.fill import Filled, FillRequest
+    from bkctl.pitr.replay.fill import Filled, FillRequest
     from bkctl.storage.url import StorageSpec
 
 FillFrom = Annotated[
@@ -51,7 +51,7 @@ def locate_older(fill_from: str, own: StorageSpec) -> tuple[StorageSpec, str | N
 @contextmanager
 def filled(request: FillRequest) -> Iterator[Filled]:
     """Yield the backup that has the lost keys filled in, and warn about those that stay lost."""
-    from bkctl.repository.replay.fill import filling
+    from bkctl.pitr.replay.fill import filling
 
     with filling(request) as result:
         for message in result.warnings:

@@ -218,7 +218,7 @@ def resolve_keyspace_id(
                 f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
                 f"{pd_url_or}the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
-        from bkctl.regions.keyspace_names import fetch_keyspace_id
+        from bkctl.clients.keyspace_names import fetch_keyspace_id
 
         return fetch_keyspace_id(pd, keyspace, tls)
     if len(keyspace) > _MAX_DIGITS or not 0 <= int(keyspace) <= MAX_KEYSPACE_ID:

@@ -16,8 +16,8 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.repository.log.backup import LogBackup
-    from bkctl.repository.log.keys import LogKeys
+    from bkctl.pitr.log.backup import LogBackup
+    from bkctl.pitr.log.keys import LogKeys
     from bkctl.storage.url import StorageSpec
 
 
@@ -86,14 +86,14 @@ class LogOptions(OptionGroup, frozen=True):
 
     def keys(self) -> LogKeys:
         """Return the keys that the options specify. Raise UsageError if one is invalid."""
-        from bkctl.repository.log.keys import LogKeys
+        from bkctl.pitr.log.keys import LogKeys
 
         return LogKeys(self._data_key(), self._master_key())
 
     @contextlib.contextmanager
     def open(self) -> Iterator[LogBackup]:
         """Open the log backup at --log for the duration of a `with` block."""
-        from bkctl.repository.log.backup import open_log
+        from bkctl.pitr.log.backup import open_log
         from bkctl.storage.url import open_storage
 
         keys = self.keys()

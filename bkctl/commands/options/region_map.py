@@ -11,7 +11,7 @@ from bkctl.commands.framework.declare import option
 from bkctl.errors import RegionMapError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.cluster.regions import RecordSource
+    from bkctl.raft.regions import RecordSource
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.security import Tls
 
@@ -117,7 +117,7 @@ def load_region_map(
     if choice == "pd":
         if pd_urls is None:
             raise UsageError("--region-map pd reads the Regions from PD; specify --pd URL")
-        from bkctl.regions.pd_map import fetch_regions
+        from bkctl.clients.pd_map import fetch_regions
 
         return RegionMap.build(fetch_regions(pd_urls, tls)), []
     if choice != "store":

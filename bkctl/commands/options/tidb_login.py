@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Annotated
 
+from bkctl.clients.sql import SqlServer
 from bkctl.codec.saved_text import decode_text
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -13,7 +14,6 @@ from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
 from bkctl.security import make_tls
-from bkctl.tikv.sql import SqlServer
 
 PASSWORD = "BKCTL_TIDB_PASSWORD"
 _MAX_PASSWORD_BYTES = 4096

@@ -17,9 +17,9 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.source.dask.host_pool import HostPool
-    from bkctl.source.topology.executor import RemoteCluster, TopologyExecutor
-    from bkctl.source.topology.topology_file import Topology
+    from bkctl.remote.dask.host_pool import HostPool
+    from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
+    from bkctl.remote.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
 
 _INSTEAD = {
@@ -146,10 +146,10 @@ class TopologyOptions(OptionGroup, frozen=True):
                     f"{option_name} cannot be used with --topology, because {_INSTEAD[name]}; "
                     "remove one of them"
                 )
-        from bkctl.source.topology.executor import RemoteCluster
-        from bkctl.source.topology.login import Login
-        from bkctl.source.topology.selection import quorum_hint, select_instances
-        from bkctl.source.topology.topology_file import read_topology
+        from bkctl.remote.topology.executor import RemoteCluster
+        from bkctl.remote.topology.login import Login
+        from bkctl.remote.topology.selection import quorum_hint, select_instances
+        from bkctl.remote.topology.topology_file import read_topology
 
         listed = read_topology(self.topology)
         topology = select_instances(
@@ -178,7 +178,7 @@ def pd_of_topology(
     If the topology's PD does not answer, warn and return no address, so that the stores of a
     cluster that is down can still be read.
     """
-    from bkctl.regions.safe_point import fetch_gc_safe_point
+    from bkctl.clients.safe_point import fetch_gc_safe_point
 
     topology = cluster.topology
     tls = with_tiup_certificates(topology, tls)
@@ -213,7 +213,7 @@ def with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
 
 def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> frozenset[str]:
     """Return the addresses of the scaled-in stores that still have replicas, if PD tells them."""
-    from bkctl.tikv.store_states import fetch_store_states
+    from bkctl.clients.store_states import fetch_store_states
 
     urls = pd or topology.pd
     if urls is None:
@@ -232,7 +232,7 @@ def remote_workers(
     The hosts access `storage` and `other_storage`, and `required_modules` are the optional
     libraries that they need besides.
     """
-    from bkctl.source.topology.executor import topology_executor
+    from bkctl.remote.topology.executor import topology_executor
 
     warn = partial(log.warning, "store_down")
     return topology_executor(cluster, warn, storage, required_modules, other_storage)

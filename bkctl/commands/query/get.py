@@ -208,7 +208,7 @@ def open_reader(
     spec, at = backups.spec(cipher), backups.at
     with ExitStack() as stack:
         if log_backup.log_url is not None:
-            from bkctl.repository.replay.backup import ReplayRequest, select_keys
+            from bkctl.pitr.replay.backup import ReplayRequest, select_keys
 
             request = ReplayRequest(
                 spec, name, at, backups.store_id, cipher, select_keys(None, window)

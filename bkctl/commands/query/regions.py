@@ -21,7 +21,7 @@ from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.store.open_store import Source, SourceOptions
@@ -149,7 +149,7 @@ def _opened(opening: SourceOptions | None) -> Iterator[Source | None]:
     if opening is None:
         yield None
         return
-    from bkctl.cluster.stores import open_source
+    from bkctl.raft.stores import open_source
 
     with open_source(opening) as source:
         yield source
@@ -163,8 +163,8 @@ def _show_cluster(
     is_raw: bool,
     as_json: bool,
 ) -> None:
-    from bkctl.cluster.stores import open_stores
     from bkctl.commands.query.regions_cluster import collect_cluster_regions, show_cluster
+    from bkctl.raft.stores import open_stores
 
     with open_stores(openings, chooses=True, allow_minority=allow_minority) as stores:
         cluster_regions = collect_cluster_regions(stores)
@@ -211,8 +211,8 @@ def _replicas(
     The tuple holds the store ID, the replica's Raft status, and whether a backup would read the
     Region from this replica. Raise SourceError if the stores have no readable Raft log.
     """
-    from bkctl.cluster.stores import open_stores
     from bkctl.commands.query.regions_cluster import list_replicas
+    from bkctl.raft.stores import open_stores
 
     # A single store is shown as it is, without replica selection.
     is_several = len(openings) > 1

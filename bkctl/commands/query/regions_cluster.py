@@ -12,8 +12,8 @@ from bkctl.ui.reports.plans import ClusterRow, print_cluster
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.stores import Stores
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import Skipped
 

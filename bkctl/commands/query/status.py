@@ -94,9 +94,9 @@ def status(
 
 
 def _assess_log(repository: Storage, url: str) -> LogHealth:
+    from bkctl.pitr.log.backup import open_log
     from bkctl.repository.catalog.checks import CheckRecords, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
-    from bkctl.repository.log.backup import open_log
     from bkctl.storage.url import open_storage
 
     with open_storage(parse_storage_option(url)) as storage:

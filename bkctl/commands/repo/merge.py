@@ -30,8 +30,8 @@ from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.repository.backup_dir.report import Report
-    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.ui.terminal.output import Page
 
 HELP = """\

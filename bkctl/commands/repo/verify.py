@@ -30,28 +30,28 @@ from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import BkctlError, CancelledError, UsageError
-from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_names
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
     from bkctl.codec.cipher import Cipher
-    from bkctl.maintain.compare.comparison_plan import Against
-    from bkctl.maintain.verify.result import Verification
-    from bkctl.maintain.verify.subset import Subset
-    from bkctl.maintain.verify.verifier import Verifier
-    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.process.events import Listener
+    from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.repository.catalog.chain import Chains
     from bkctl.repository.catalog.summary import BackupSummary
-    from bkctl.source.topology.backup_hosts import BackupHosts
     from bkctl.storage.url import StorageSpec
+    from bkctl.verify.against.comparison_plan import Against
+    from bkctl.verify.result import Verification
+    from bkctl.verify.subset import Subset
+    from bkctl.verify.verifier import Verifier
+    from bkctl.verify.workers import VerifyWorkers
 
     _Compare = Callable[[Verification, StorageSpec], Verification]
 
@@ -225,7 +225,7 @@ def verify(
     """Run `bkctl verify`: check backups for corruption, optionally compare them with TiKV stores,
     and print the problems.
     """
-    from bkctl.maintain.verify.verifier import Verifier
+    from bkctl.verify.verifier import Verifier
 
     if every and names:
         raise UsageError("--all cannot be used with backup names; specify one or the other")
@@ -410,7 +410,7 @@ class _Run:
     def _attempt(
         self, name: str, check: Callable[[str, Listener], Verification], *, is_alone: bool
     ) -> Verification:
-        from bkctl.maintain.verify.result import failed_verification
+        from bkctl.verify.result import failed_verification
 
         try:
             with naming_region_map(self._stores.region_map):
@@ -431,7 +431,7 @@ class _Run:
     ) -> _Compare:
         """Return the function that compares a log with the backups `names` and with the stores."""
         from bkctl.commands.repo.verify_log import with_comparisons
-        from bkctl.maintain.verify.log_comparison import LogRequest
+        from bkctl.verify.log_comparison import LogRequest
 
         replicas = next((each.replicas for each in reversed(self._found) if each.replicas), None)
         means = self._cipher, log_backup.keys(), store_id, self._work_dir
@@ -564,7 +564,7 @@ def _record_outcome(found: list[Verification], document: object, name: str) -> N
 
 
 def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
-    from bkctl.maintain.verify.subset import parse_subset
+    from bkctl.verify.subset import parse_subset
 
     try:
         subset = parse_subset(text, time.time())

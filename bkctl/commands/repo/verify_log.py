@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError
-from bkctl.maintain.verify.log_comparison import LogComparer, LogRequest
+from bkctl.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:
-    from bkctl.maintain.compare.comparison_plan import Against
-    from bkctl.maintain.verify.result import Verification
-    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.storage.url import StorageSpec
+    from bkctl.verify.against.comparison_plan import Against
+    from bkctl.verify.result import Verification
+    from bkctl.verify.workers import VerifyWorkers
 
 
 def spec_within(repository: StorageSpec, name: str) -> StorageSpec:

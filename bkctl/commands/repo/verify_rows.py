@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.consistency.backups import check_chain
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
-from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.url import open_storage
+from bkctl.verify.rows.backups import check_chain
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.maintain.verify.result import Verification
-    from bkctl.maintain.verify.workers import VerifyWorkers
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
+    from bkctl.verify.result import Verification
+    from bkctl.verify.workers import VerifyWorkers
 
 
 def with_row_check(

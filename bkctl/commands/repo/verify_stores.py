@@ -22,12 +22,12 @@ from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:
     from bkctl import security
-    from bkctl.maintain.compare.comparison_plan import Against
+    from bkctl.remote.topology.backup_hosts import BackupHosts
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.model.request import RegionMapLoader
-    from bkctl.source.topology.backup_hosts import BackupHosts
-    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.storage.url import StorageSpec
     from bkctl.store.open_store import SourceOptions
+    from bkctl.verify.against.comparison_plan import Against
 
 AGAINST_CLUSTER = "(the topology)"
 
@@ -132,7 +132,7 @@ def _against(
     allow_minority: bool,
     safe_point: Callable[[], int | None],
 ) -> Against | None:
-    from bkctl.maintain.compare.comparison_plan import Against
+    from bkctl.verify.against.comparison_plan import Against
 
     if not openings:
         return None
@@ -156,7 +156,7 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     """Return the GC safe point from --gc-safe-point or PD, or None if it is unknown."""
     if given is not None or pd is None:
         return given
-    from bkctl.regions.safe_point import fetch_gc_safe_point
+    from bkctl.clients.safe_point import fetch_gc_safe_point
 
     try:
         return fetch_gc_safe_point(pd, tls)

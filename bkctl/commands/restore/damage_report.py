@@ -10,11 +10,11 @@ from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
-    from bkctl.maintain.check.file import Finding
     from bkctl.repository.read.lost_keys import Loss
     from bkctl.restore.cluster.index_repair import RepairedTable, RepairReport
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.ui.terminal.output import Page
+    from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
 

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
+    from bkctl.remote.topology.backup_hosts import BackupHosts
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.topology.backup_hosts import BackupHosts
-    from bkctl.source.topology.executor import RemoteCluster
     from bkctl.storage.url import StorageSpec
 
 HELP = """\

@@ -72,7 +72,7 @@ def open_chain_contents(
     with contextlib.ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.export.output.check_destination import check_apart_from_log
-            from bkctl.repository.replay.backup import Indexes, ReplayRequest, select_keys
+            from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
             check_apart_from_log(request.to, log_backup.spec())
             if request.resume:
@@ -98,8 +98,8 @@ def open_chain_contents(
         elif request.resume and name is None and at is None:
             name = destination.unfinished_export_source()
         if fill_from is not None:
-            from bkctl.repository.replay.backup import select_keys
-            from bkctl.repository.replay.fill import NAME_PREFIX, FillRequest
+            from bkctl.pitr.replay.backup import select_keys
+            from bkctl.pitr.replay.fill import NAME_PREFIX, FillRequest
 
             if request.resume and name is not None and name.startswith(NAME_PREFIX):
                 name, _ = _resumed_point(destination, None, None)
@@ -192,10 +192,10 @@ def with_running_cluster(
     """
     if pd is None or stores.scope.is_raw:
         return stores
+    from bkctl.clients.settled_tso import take_settled_tso
     from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
     from bkctl.source.dispatch.resolve_locks import OnlineCluster
     from bkctl.source.gc_hold import GcHold
-    from bkctl.tikv.settled_tso import take_settled_tso
 
     scope, is_now = stores.scope, request.is_now and not request.resume
     settled = take_settled_tso(pd, tls, options.notify, not_before=0 if is_now else scope.end_ts)

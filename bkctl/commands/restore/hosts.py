@@ -13,7 +13,7 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.restore.options import RestoreOptions
-    from bkctl.source.topology.executor import RemoteCluster
+    from bkctl.remote.topology.executor import RemoteCluster
 
 
 def with_target_hosts(

@@ -50,8 +50,8 @@ def with_older_keys(
     request: RestoreRequest, fill_from: str, keys: KeysOfKeyspace
 ) -> Iterator[RestoreRequest]:
     """Fill the lost keys from an older backup, and yield the request that restores the result."""
-    from bkctl.repository.replay.backup import select_keys
-    from bkctl.repository.replay.fill import FillRequest
+    from bkctl.pitr.replay.backup import select_keys
+    from bkctl.pitr.replay.fill import FillRequest
 
     wanted = FillRequest(
         request.storage,
@@ -79,7 +79,7 @@ def with_log(
     tls: Tls | None,
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
     """Apply the log, and yield the request that restores the result and the indexes to rebuild."""
-    from bkctl.repository.replay.backup import Indexes, ReplayRequest, select_keys
+    from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
     if cluster.resume and request.at is None:
         raise UsageError(

@@ -27,13 +27,13 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from bkctl.maintain.check.file import Finding
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.cluster.run import ClusterResult
     from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.security import Tls
     from bkctl.ui.terminal.output import Page
+    from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
 

@@ -28,9 +28,9 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.maintain.check.file import Finding
     from bkctl.restore.directory.run import RestoreResult
     from bkctl.restore.plan import RestorePlan, RestoreRequest
+    from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
 _DAMAGED, _PARTIAL = 5, 8

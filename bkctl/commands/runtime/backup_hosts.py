@@ -18,8 +18,8 @@ from bkctl.store.datadir.priority import Priority
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.source.topology.backup_hosts import BackupHosts
-    from bkctl.source.topology.executor import RemoteCluster, TopologyExecutor
+    from bkctl.remote.topology.backup_hosts import BackupHosts
+    from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.storage.url import StorageSpec
 
 
@@ -70,7 +70,7 @@ def backup_hosts(
 
     With `warns`, it is a warning and not a notice if this machine has to read them instead.
     """
-    from bkctl.source.topology.backup_hosts import BackupHosts
+    from bkctl.remote.topology.backup_hosts import BackupHosts
 
     # No store is opened that could show whether TiKV is running.
     is_low = priority.is_low(is_live=True)

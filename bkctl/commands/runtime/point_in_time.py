@@ -12,7 +12,7 @@ from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
-    from bkctl.repository.replay.backup import Replay, ReplayRequest
+    from bkctl.pitr.replay.backup import Replay, ReplayRequest
     from bkctl.security import Tls
 
 
@@ -33,11 +33,11 @@ def replayed(
     `advice`. If the cluster at `pd` is that of the log, it helps to find such keys.
     `skips_damaged` is None if the command cannot take --skip-damaged.
     """
-    from bkctl.repository.log.damage import LogSalvage
-    from bkctl.repository.log.part_reader import DamagedLogError
+    from bkctl.pitr.log.damage import LogSalvage
+    from bkctl.pitr.log.part_reader import DamagedLogError
+    from bkctl.pitr.replay.backup import replaying
+    from bkctl.pitr.replay.witnesses import running_cluster
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
-    from bkctl.repository.replay.backup import replaying
-    from bkctl.repository.replay.witnesses import running_cluster
 
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.

@@ -9,7 +9,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_in_future
 from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
 from bkctl.export.loading.placement_policy import policies_of
@@ -19,6 +18,7 @@ from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
+from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext

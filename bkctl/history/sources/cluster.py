@@ -13,6 +13,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
+from bkctl.clients.api_version import api_version_of
+from bkctl.clients.pd import PdClient
+from bkctl.clients.reading import Pages, Pairs, pairs_of
+from bkctl.clients.settled_tso import take_settled_tso
+from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError, CorruptionError, UsageError
@@ -31,11 +36,6 @@ from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
-from bkctl.tikv.api_version import api_version_of
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import Pages, Pairs, pairs_of
-from bkctl.tikv.settled_tso import take_settled_tso
-from bkctl.tikv.tikv import StoreClient
 
 _BATCH = 8192
 _VALUE_BYTES = 4 << 20

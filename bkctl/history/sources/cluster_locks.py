@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from bkctl.clients.locks import LockResolver
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import KeyIsLockedError
 from bkctl.process.events import Routine
 from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
-from bkctl.tikv.locks import LockResolver
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 2.0
 

@@ -13,15 +13,15 @@ from bisect import bisect_left
 from collections.abc import Callable, Generator, Sequence
 from itertools import pairwise
 
+from bkctl.clients.changed_ranges import ChangeFinder, KeyRange, Span
+from bkctl.clients.reading import Page, Pages, last_raw_key, raw_pages
+from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.process.events import Routine
-from bkctl.tikv.changed_ranges import ChangeFinder, KeyRange, Span
-from bkctl.tikv.reading import Page, Pages, last_raw_key, raw_pages
-from bkctl.tikv.tikv import StoreClient
 
 # Asking about one more part costs about as much as reading this many records.
 _RECORDS_PER_KEY = 256

@@ -32,18 +32,18 @@ from bkctl.history.model import (
     Version,
 )
 from bkctl.mvcc.format.write import LOCK
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.base import open_base, recovery_point, replay_start
+from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
+from bkctl.pitr.log.versions import LogVersion
+from bkctl.pitr.replay.gaps import Base, GapFinder
+from bkctl.pitr.replay.row_audit import Verdict
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.repository.log.backup import LogBackup
-from bkctl.repository.log.base import open_base, recovery_point, replay_start
-from bkctl.repository.log.schemas import ids_created_after, schema_reader_at
-from bkctl.repository.log.versions import LogVersion
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
-from bkctl.repository.replay.gaps import Base, GapFinder
-from bkctl.repository.replay.row_audit import Verdict
-from bkctl.repository.replay.versions import LogWindow
-from bkctl.repository.replay.witnesses import Witness
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, row_of, table_of

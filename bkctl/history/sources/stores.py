@@ -17,8 +17,7 @@ from operator import attrgetter
 
 from msgspec.structs import asdict, replace
 
-from bkctl.cluster.salvaged_stores import SalvagedStores
-from bkctl.cluster.stores import Stores
+from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, UsageError
@@ -32,6 +31,8 @@ from bkctl.history.sources.time_range import limit_end
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
+from bkctl.raft.salvaged_stores import SalvagedStores
+from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.source.dispatch.dispatcher import RunResult
@@ -52,7 +53,6 @@ from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tikv.settled_tso import take_settled_tso
 
 _LOCK_SECONDS_WITHOUT_PD = 32.0
 

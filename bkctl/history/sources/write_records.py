@@ -31,7 +31,7 @@ from bkctl.mvcc.format.version_batch import (
 )
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK
 from bkctl.mvcc.scan.visible_versions import Picker
-from bkctl.repository.log.sorting import Sorter
+from bkctl.pitr.log.sorting import Sorter
 
 Batch = tuple[ByteStrings, ByteStrings]
 """Data keys with timestamps in ascending order, and their values. A batch is never empty."""

@@ -15,6 +15,7 @@ from itertools import chain, count, groupby, islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.sql import SqlClient, SqlTransaction, StatementRejectedError
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
@@ -22,7 +23,6 @@ from bkctl.history.undo.locks import LockedError, Locks, lock_of, running
 from bkctl.history.undo.marks import MARK
 from bkctl.history.undo.steps import Action, Conflict, Group, Plan, Step
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tikv.sql import SqlClient, SqlTransaction, StatementRejectedError
 
 # The time for a transaction's statements is that of a few commits, within these bounds. Where
 # commits are slow, the application's are too, and one for each row would only add load.

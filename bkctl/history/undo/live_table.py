@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
+from bkctl.clients.sql import SqlClient
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.literals import UTC
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
-from bkctl.tikv.sql import SqlClient
 
 _WHERE = "WHERE table_schema = %s AND table_name = %s"
 _SHARD_BITS = re.compile(r"/\*T! SHARD_ROW_ID_BITS=(\d+)")

@@ -17,8 +17,8 @@ from operator import attrgetter
 
 import msgspec
 
+from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.history.undo.steps import RESET_SETTINGS, Action, Step
-from bkctl.tikv.sql import SqlTransaction, StatementRejectedError
 
 LOCK_SETTINGS = "SET SESSION innodb_lock_wait_timeout = 1"
 """The shortest timeout that TiDB allows. A statement has no NOWAIT for its unique values."""

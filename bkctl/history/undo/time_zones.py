@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence, Set
 import numpy as np
 from msgspec import Struct
 
+from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.codec.strings import ByteStrings
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
@@ -23,7 +24,6 @@ from bkctl.tidb.schema.table_info import Column, Index
 from bkctl.tidb.tablecodec import table_of
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import ColumnCells
-from bkctl.tikv.sql import SqlTransaction, StatementRejectedError
 
 _UNKNOWN = "FALSE"
 _MINUTES = sorted(range(-12 * 60, 14 * 60 + 1, 15), key=lambda n: (n % 30, n % 60, abs(n)))

@@ -19,8 +19,6 @@ from typing import Any, TypeGuard
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, UsageError
-from bkctl.maintain.check.file import Finding
-from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -28,6 +26,8 @@ from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME,
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
+from bkctl.verify.files.file import Finding
+from bkctl.verify.files.metadata import Description, check_metadata
 
 _CHUNK = 1 << 20
 _SETTING = "copy_of"

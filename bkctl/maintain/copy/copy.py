@@ -17,7 +17,6 @@ from enum import Enum
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext
 from bkctl.maintain.copy.log_backup import LogCopy
 from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
@@ -30,6 +29,7 @@ from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
+from bkctl.verify.files.file import Finding
 
 _FOLDER = "bkctl-copy-"
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext, WantedFile
+from bkctl.pitr.log.restores import DESCRIPTION_NAME
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
@@ -21,8 +21,8 @@ from bkctl.repository.catalog.log_backup import (
     MIGRATIONS_FOLDER,
     list_log_files,
 )
-from bkctl.repository.log.restores import DESCRIPTION_NAME
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
+from bkctl.verify.files.file import Finding
 
 _MAX_SMALL_FILE = 1 << 20
 

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.local_files import LocalFileCache
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
@@ -40,6 +39,7 @@ from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.base import NotFoundError, RandomReader, Storage
+from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

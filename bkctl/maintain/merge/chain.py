@@ -15,12 +15,11 @@ from msgspec import Struct
 
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.maintain.check.chain import load_checked_chain
-from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region_map import Skipped
+from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
@@ -37,10 +36,11 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
-from bkctl.source.topology.backup_hosts import chain_samples
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.verify.files.chain import load_checked_chain
+from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -57,8 +57,8 @@ from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.source.model.read_place import ReadPlace
-    from bkctl.source.topology.backup_hosts import BackupHosts
 
 _FOLDER = "bkctl-merge-"
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from bkctl.clients.store_states import describe_stores
 from bkctl.errors import ClusterError
-from bkctl.repository.replay.backup import NAME_PREFIX as LOG_PREFIX
+from bkctl.pitr.replay.backup import NAME_PREFIX as LOG_PREFIX
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.security import Tls
-from bkctl.tikv.store_states import describe_stores
 
 _SILENT = ("Disconnected", "Down")
 

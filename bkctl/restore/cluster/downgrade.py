@@ -9,9 +9,9 @@ Source: `currentBootstrapVersion` and the ranges reserved for patches in TiDB's 
 
 from __future__ import annotations
 
+from bkctl.clients.release import Release
 from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.tablecodec import string_key
-from bkctl.tikv.release import Release
 
 _BOOTSTRAP_KEY = string_key(b"BootstrapKey")
 # The highest bootstrap version that each LTS series, or any release before it, can have.

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from bkctl.clients import leases
+from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
 from bkctl.process.events import Routine
 from bkctl.restore.cluster.checkpoint import Checkpoint
-from bkctl.tikv import leases
-from bkctl.tikv.pd import PdClient
 
 LEASE_SECONDS = 60
 _RENEWAL_SECONDS = 5.0

@@ -13,19 +13,19 @@ from typing import Any
 
 from msgspec import Struct
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.shortage import describe_failure
+from bkctl.remote.dask.messages import Refused
 from bkctl.restore.cluster.fencing import writable_until
 from bkctl.restore.cluster.ingest import Loader, loader_for
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.security import SentTls
-from bkctl.source.dask.messages import Refused
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
 
 
 class Target(Struct, frozen=True):

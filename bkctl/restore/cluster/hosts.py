@@ -10,22 +10,22 @@ import random
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Emitted, JobLost
+from bkctl.remote.dask.messages import Refused
+from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.security import SentTls
-from bkctl.source.dask.messages import Refused
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.model.read_place import ReadPlace
-from bkctl.source.topology.backup_hosts import chain_samples
-from bkctl.tikv.tikv import StoreClient
 
 if TYPE_CHECKING:
-    from bkctl.source.dask.host_pool import HostPool
+    from bkctl.remote.dask.host_pool import HostPool
 
 # Items share a job until it has this many bytes or items, because each job has a fixed cost.
 _JOB_BYTES, _JOB_ITEMS = 512 << 10, 64

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
+from bkctl.clients.importing import import_mode
+from bkctl.clients.schedulers import paused_scheduling
+from bkctl.clients.tikv import StoreClient
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.tikv.importing import import_mode
-from bkctl.tikv.schedulers import paused_scheduling
-from bkctl.tikv.tikv import StoreClient
 
 
 @contextmanager

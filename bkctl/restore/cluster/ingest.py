@@ -9,7 +9,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.maintain.check.file import WRITE
+from bkctl.clients.importing import Guard, Importer, SstPart, unguarded
+from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
 from bkctl.restore.cluster.preflight import Layout
@@ -19,9 +21,7 @@ from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.limit import RateLimit, TokenBucket
-from bkctl.tikv.importing import Guard, Importer, SstPart, unguarded
-from bkctl.tikv.refusals import RegionRefusedError
-from bkctl.tikv.tikv import StoreClient
+from bkctl.verify.files.file import WRITE
 
 
 class _Source:

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.maintain.check.file import DEFAULT, Finding
 from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.restore.cluster.host_worker import Host
@@ -24,6 +23,7 @@ from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.sst_check_and_build import SstValidator, validated
+from bkctl.verify.files.file import DEFAULT, Finding
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

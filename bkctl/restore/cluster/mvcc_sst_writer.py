@@ -20,12 +20,12 @@ from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.string_assembly import concatenated
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.write.writer import Compression, SstWriter
+from bkctl.verify.files.file import DEFAULT, WRITE
 
 PIECE_BYTES = 64 << 20
 """The size of keys and values at which a batch of SST files is finished and a new one starts."""

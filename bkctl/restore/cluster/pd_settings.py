@@ -19,6 +19,10 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.pd_config import PdConfig
+from bkctl.clients.release import Release
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -40,10 +44,6 @@ from bkctl.tidb.settings.placement_policies import (
     derive_rules,
 )
 from bkctl.tidb.settings.resource_groups import ResourceGroup
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.pd_config import PdConfig
-from bkctl.tikv.release import Release
-from bkctl.tikv.transaction import Transaction
 
 _RULE_GROUPS_PER_REQUEST = 64
 _NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"

@@ -10,9 +10,13 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from bkctl.clients.api_version import api_version_of
+from bkctl.clients.pd import PdClient
+from bkctl.clients.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
+from bkctl.clients.release import Release, oldest_release
+from bkctl.clients.tikv import StoreClient
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
@@ -21,11 +25,7 @@ from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
-from bkctl.tikv.api_version import api_version_of
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
-from bkctl.tikv.release import Release, oldest_release
-from bkctl.tikv.tikv import StoreClient
+from bkctl.verify.files.file import DEFAULT, WRITE
 
 # Earlier releases have RocksDB 6.4, which reads SST format versions up to 4. Backups that br or
 # bkctl 0.4 took can have format 5, and their files are ingested unchanged where possible.

@@ -12,7 +12,7 @@ from bkctl.security import Tls
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:
-    from bkctl.source.dask.host_pool import HostPool
+    from bkctl.remote.dask.host_pool import HostPool
 
 DEFAULT_REGION_SIZE = 96 << 20
 TIMEOUT_SECONDS = 120.0

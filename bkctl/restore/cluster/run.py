@@ -25,8 +25,13 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.importing import Guard
+from bkctl.clients.pd import PdClient
+from bkctl.clients.pd_config import PdConfig
+from bkctl.clients.release import oldest_release
+from bkctl.clients.splitting import split_and_scatter, split_regions
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import UsageError
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
@@ -63,12 +68,7 @@ from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V2
-from bkctl.tikv.importing import Guard
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.pd_config import PdConfig
-from bkctl.tikv.release import oldest_release
-from bkctl.tikv.splitting import split_and_scatter, split_regions
-from bkctl.tikv.tikv import StoreClient
+from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
 

@@ -14,14 +14,14 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec import Struct
 
-from bkctl.regions.pd_server import PdRouteMissingError
-from bkctl.regions.safe_point import fetch_gc_services
+from bkctl.clients.etcd import read_pairs
+from bkctl.clients.log_task import read_tasks
+from bkctl.clients.pd_server import PdRouteMissingError
+from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.security import Tls
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tikv.etcd import read_pairs
-from bkctl.tikv.log_task import read_tasks
 
 ALL_TABLES = KeySet.of([KeyRange(b"t", b"u")])
 _INFO = re.compile(rb"(?!__backup__/)[^/]+/[^/]+/changefeed/info/(.+)")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, UsageError
 from bkctl.repository.backupmeta.br_compat import FULL
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
@@ -27,7 +28,6 @@ from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, string_key, table_prefix
-from bkctl.tikv.pd import PdClient
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

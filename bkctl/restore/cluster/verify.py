@@ -14,6 +14,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from bkctl.clients.pd import PdClient
 from bkctl.codec.tso import physical_ms
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.mvcc.entries.accounting import Accounting
@@ -28,7 +29,6 @@ from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.storage.base import Storage
-from bkctl.tikv.pd import PdClient
 
 _RANGES_AT_ONCE = 256
 

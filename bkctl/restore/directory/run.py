@@ -19,7 +19,6 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, ReadyFile
 from bkctl.maintain.fetch.local_files import FETCHED, LocalFileCache
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
@@ -36,6 +35,7 @@ from bkctl.restore.sst_check_and_build import ValidatingStoreBuilder
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verify.files.file import Finding
 
 
 class RestoreResult(Struct, frozen=True):

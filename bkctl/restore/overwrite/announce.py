@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import table_of
-from bkctl.tikv.tikv import StoreClient
-from bkctl.tikv.transaction import Transaction
 
 
 class Announcer:

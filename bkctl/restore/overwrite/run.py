@@ -20,6 +20,12 @@ from itertools import chain as chained
 
 from msgspec import Struct
 
+from bkctl.clients.locks import LockResolver, OpenLock
+from bkctl.clients.pd import PdClient
+from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.splitting import split_regions
+from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.fetch.progress import Advance, ScanProgress
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
@@ -44,12 +50,6 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tikv.locks import LockResolver, OpenLock
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.raw_writes import RawChange, write_raw
-from bkctl.tikv.splitting import split_regions
-from bkctl.tikv.tikv import StoreClient
-from bkctl.tikv.transaction import Transaction
 
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
 """The maximum number of keys and bytes in one transaction."""

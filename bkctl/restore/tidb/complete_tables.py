@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
+from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
@@ -20,7 +21,6 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Index, Name, Table
-from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 _DUPLICATE_ENTRY, _UNKNOWN_INDEX = 1062, 1176
 _WEAK_PRIMARY = "former_primary_key"

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
@@ -24,7 +25,6 @@ from bkctl.tidb.schema.ddl import (
 )
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import Table
-from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 _MAX_NAME = 64
 _IDS = 1 << 24

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
+from bkctl.clients.importing import Guard
+from bkctl.clients.locks import LockResolver
+from bkctl.clients.reading import pages_at, pairs_of
+from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.process.deadline import RetryCause
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.tikv.importing import Guard
-from bkctl.tikv.locks import LockResolver
-from bkctl.tikv.reading import pages_at, pairs_of
-from bkctl.tikv.tikv import StoreClient
-from bkctl.tikv.transaction import Transaction
 
 # An open transaction delays the checkpoints of all subscribers, so each one is short.
 _MOST_KEYS, _MOST_BYTES = 8192, 2 << 20

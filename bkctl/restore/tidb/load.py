@@ -15,7 +15,9 @@ from itertools import count, pairwise
 
 from msgspec import Struct
 
-from bkctl.maintain.check.file import WRITE
+from bkctl.clients.importing import Guard
+from bkctl.clients.splitting import split_and_scatter, split_regions
+from bkctl.clients.tikv import StoreClient
 from bkctl.maintain.fetch.progress import Advance, FetchProgress
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -36,9 +38,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import table_prefix
-from bkctl.tikv.importing import Guard
-from bkctl.tikv.splitting import split_and_scatter, split_regions
-from bkctl.tikv.tikv import StoreClient
+from bkctl.verify.files.file import WRITE
 
 LAYOUT = Layout(API_V1, False, WRITE)
 

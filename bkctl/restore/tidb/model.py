@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.maintain.check.file import Finding
+from bkctl.clients.sql import SqlServer
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.tidb.rewrite.rename_rules import Renames
-from bkctl.tikv.sql import SqlServer
+from bkctl.verify.files.file import Finding
 
 
 class TablesRequest(Struct, frozen=True):

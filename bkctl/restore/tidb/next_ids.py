@@ -12,11 +12,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, UNSIGNED, Table
-from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:

@@ -16,12 +16,12 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from bkctl.clients.changed_ranges import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.tidb.load import slice_starts
 from bkctl.restore.tidb.rewrite_worker import SliceMade
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
-from bkctl.tikv.changed_ranges import KeyRange
 
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
-from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def publish(

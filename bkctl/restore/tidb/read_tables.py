@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from bkctl.clients.pd import PdClient
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.create_tables import folded
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.table_info import Table, read_model
-from bkctl.tikv.pd import PdClient
 
 
 def read_tables(pd: PdClient, names: Iterable[TableName]) -> dict[TableName, Table]:

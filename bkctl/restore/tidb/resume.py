@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from bkctl.clients.changed_ranges import ChangeFinder, KeyRange
+from bkctl.clients.locks import LockResolver
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
@@ -21,9 +24,6 @@ from bkctl.tidb.schema.ddl import create_statement, quoted
 from bkctl.tidb.schema.sequences import is_unused_copy
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart
-from bkctl.tikv.changed_ranges import ChangeFinder, KeyRange
-from bkctl.tikv.locks import LockResolver
-from bkctl.tikv.tikv import StoreClient
 
 
 def adopt_objects(

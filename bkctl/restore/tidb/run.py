@@ -22,6 +22,9 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
@@ -64,9 +67,6 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.table_info import Table
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
-from bkctl.tikv.transaction import Transaction
 
 Warn = Callable[[str], None]
 

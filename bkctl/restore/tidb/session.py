@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
+from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 # TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
 # PD, TiKV or a Region is busy or cannot be reached.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.tidb.progress import TableProgress
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Table
-from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 MOST_ANALYZED_BYTES = 16 << 30
 

@@ -12,11 +12,11 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from bkctl.cluster.open_store import OpenStore
-from bkctl.cluster.stores import Stores
 from bkctl.errors import SourceError
 from bkctl.mvcc.scan.lock_watch import Watch
 from bkctl.process.pool import PoolEvent
+from bkctl.raft.open_store import OpenStore
+from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes

@@ -9,14 +9,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bkctl.cluster.open_store import OpenStore
-from bkctl.cluster.replayed_store import RaftSource
-from bkctl.cluster.salvaged_stores import open_salvaged_stores
-from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.mvcc.scan.lock_watch import LockWatch
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
+from bkctl.raft.open_store import OpenStore
+from bkctl.raft.replayed_store import RaftSource
+from bkctl.raft.salvaged_stores import open_salvaged_stores
+from bkctl.raft.stores import Elect, Stores, open_stores
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here

@@ -16,7 +16,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.snapshot.space_guard import Needs, Release
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
+    from bkctl.raft.open_store import OpenStore
     from bkctl.regions.plan import BackupRange
     from bkctl.source.worker.messages import BackupTask
 

@@ -25,10 +25,10 @@ from bkctl.source.dispatch.lock_retry import Again, IsDue, Timeout, wait_for_loc
 from bkctl.source.dispatch.range_failure import RangeFailure
 
 if TYPE_CHECKING:
+    from bkctl.clients.locks import LockResolver
+    from bkctl.clients.pd import PdClient
+    from bkctl.clients.settled_tso import SettledTso
     from bkctl.security import Tls
-    from bkctl.tikv.locks import LockResolver
-    from bkctl.tikv.pd import PdClient
-    from bkctl.tikv.settled_tso import SettledTso
 
 _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
@@ -59,7 +59,7 @@ class OnlineCluster(Struct, frozen=True):
 
     def is_stopped(self) -> bool:
         """Return whether PD confirms that no TiKV store is running."""
-        from bkctl.tikv.store_states import fetch_store_states
+        from bkctl.clients.store_states import fetch_store_states
 
         return fetch_store_states(self.pd, self.tls).are_all_stopped
 
@@ -152,9 +152,9 @@ class AskCluster(Struct, frozen=True):
 
     @contextlib.contextmanager
     def _resolver(self) -> Iterator[LockResolver]:
-        from bkctl.tikv.locks import LockResolver
-        from bkctl.tikv.pd import PdClient
-        from bkctl.tikv.tikv import StoreClient
+        from bkctl.clients.locks import LockResolver
+        from bkctl.clients.pd import PdClient
+        from bkctl.clients.tikv import StoreClient
 
         with (
             PdClient(self.cluster.pd, self.cluster.tls, seconds=_PD_SECONDS) as pd,

@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.open_store import OpenStore
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet

@@ -23,7 +23,7 @@ from bkctl.store.format.version_state import Span
 from bkctl.store.snapshot.removed_files import held_parts
 
 if TYPE_CHECKING:
-    from bkctl.cluster.replayed_store import RaftSource
+    from bkctl.raft.replayed_store import RaftSource
 
 _SAMPLED_BLOCKS = 16
 _DELETIONS = (0x00, 0x07)

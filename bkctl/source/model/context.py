@@ -13,9 +13,9 @@ from bkctl.source.model.base import NO_BASE, Base
 from bkctl.source.model.range_progress import span_of, subtract_spans
 
 if TYPE_CHECKING:
-    from bkctl.cluster.regions import ClusterRegions
-    from bkctl.cluster.stores import Stores
     from bkctl.process.events import Listener
+    from bkctl.raft.regions import ClusterRegions
+    from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange, Plan
     from bkctl.repository.backup_dir.report_replica import ReplicaNote
     from bkctl.repository.backupmeta.key_set import UncoveredKeys

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.regions import RecordSource
+from bkctl.raft.regions import RecordSource
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.catalog.checks import OpenFinding
@@ -22,7 +22,7 @@ from bkctl.store.open_store import SourceOptions
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.source.gc_hold import GcHold
     from bkctl.tidb.schema.meta_reader import SchemaReader
 

@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from bkctl.cluster.replica_choice import Choice
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.replica_choice import Choice
+    from bkctl.raft.stores import Stores
 
 
 def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:

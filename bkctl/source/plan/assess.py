@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from bkctl.cluster.salvaged_stores import (
+from bkctl.raft.salvaged_stores import (
     SalvagedStores,
     open_salvaged_stores,
 )

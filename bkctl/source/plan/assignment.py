@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.salvaged_stores import refuse_denied
 from bkctl.errors import CorruptionError
+from bkctl.raft.salvaged_stores import refuse_denied
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.source.model.key_coverage import disjoint_lost_keys
@@ -31,10 +31,10 @@ from bkctl.source.plan.store_losses import StoreDamage, find_damage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-    from bkctl.cluster.replica_choice import Choice
-    from bkctl.cluster.salvaged_stores import SalvagedStores
+    from bkctl.raft.open_store import OpenStore
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.replica_choice import Choice
+    from bkctl.raft.salvaged_stores import SalvagedStores
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.source.model.scope import Scope
 

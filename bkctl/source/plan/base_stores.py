@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.replica_choice import Choice, ReplicaCandidate
-from bkctl.cluster.spread import is_identical
+from bkctl.raft.replica_choice import Choice, ReplicaCandidate
+from bkctl.raft.spread import is_identical
 from bkctl.source.model.range_progress import keys_span
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
+    from bkctl.raft.open_store import OpenStore
     from bkctl.regions.plan import Plan
     from bkctl.repository.backupmeta.key_set import Content
 

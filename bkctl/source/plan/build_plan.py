@@ -34,9 +34,9 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.tablecodec import META, META_END
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
-    from bkctl.cluster.regions import ClusterRegions
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.open_store import OpenStore
+    from bkctl.raft.regions import ClusterRegions
+    from bkctl.raft.stores import Stores
     from bkctl.regions.region_map import Origin, RegionMap, Skipped
     from bkctl.store.format.manifest import LiveFile
 

@@ -21,8 +21,8 @@ from bkctl.source.model.range_progress import keys_span
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
-    from bkctl.cluster.salvaged_stores import SalvagedStores
     from bkctl.mvcc.check.known_keys import Count, CountKeys
+    from bkctl.raft.salvaged_stores import SalvagedStores
     from bkctl.source.model.scope import Scope
     from bkctl.store.open_store import Source
 

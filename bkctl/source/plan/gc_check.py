@@ -14,7 +14,7 @@ from bkctl.source.plan.gc_passed import accept_gc_passed
 from bkctl.source.plan.tidb_safe_point import fallback_safe_point
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.source.model.scope import Scope
 
 _Request = TypeVar("_Request", bound=SourceRequest)

@@ -14,7 +14,7 @@ from bkctl.process.phases import phase
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
 
@@ -89,7 +89,7 @@ def _open_or_repair(
     request: SourceRequest, executor: Executor, is_cancelled: Callable[[], bool]
 ) -> Stores:
     """Open the stores; if one of several cannot be read, open them again in salvage mode."""
-    from bkctl.cluster.salvaged_stores import NoStoreError
+    from bkctl.raft.salvaged_stores import NoStoreError
     from bkctl.source.dispatch.executor import NotTheStoreError
     from bkctl.source.dispatch.local_executor import LocalExecutor, has_store_files
 

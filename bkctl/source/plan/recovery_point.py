@@ -29,17 +29,17 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.source.plan.settled_regions import settled_regions
 from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.open_store import OpenStore
+    from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.base import Base
     from bkctl.source.model.context import Reading, ReadPlan

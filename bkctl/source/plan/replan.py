@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.salvaged_stores import SalvagedStores
+from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.renew import Renewed, renew
 from bkctl.source.plan.assignment import assign
 from bkctl.source.plan.build_plan import CheckedPlan, Regions, find_refused, plan_regions
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.source.model.request import RegionMapLoader, SourceRequest
     from bkctl.source.model.scope import Scope

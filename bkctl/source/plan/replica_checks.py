@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import structs
 
-from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
-from bkctl.cluster.regions import RecordSource
-from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CorruptionError
+from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
+from bkctl.raft.regions import RecordSource
+from bkctl.raft.replica_choice import Choice
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report_replica import ReplicaNote

@@ -1,6 +1,6 @@
 """Find the Regions whose backup is complete at its end timestamp because a TSO was settled.
 
-Every commit up to a settled TSO is in the Raft logs of a quorum (`bkctl.tikv.settled_tso`). Only
+Every commit up to a settled TSO is in the Raft logs of a quorum (`bkctl.clients.settled_tso`). Only
 running stores count for that quorum, because a stopped store may be an old copy. A replica that was
 proved to be current after the TSO was settled has these commits too.
 """
@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-    from bkctl.cluster.replica_choice import Choice
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.replica_choice import Choice
     from bkctl.source.model.context import Reading, ReadPlan
 
 

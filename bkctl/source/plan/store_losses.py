@@ -18,9 +18,9 @@ from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
-    from bkctl.cluster.replayed_store import RaftSource
     from bkctl.mvcc.check.lost_keys import Interval
     from bkctl.mvcc.check.lost_values import LostValues
+    from bkctl.raft.replayed_store import RaftSource
     from bkctl.source.model.scope import Scope
     from bkctl.store.datadir.damage import UncertainKeys
     from bkctl.store.open_store import Source

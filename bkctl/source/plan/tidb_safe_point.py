@@ -40,8 +40,8 @@ from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import TablePart, table_prefix
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.open_store import OpenStore
+    from bkctl.raft.stores import Stores
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 

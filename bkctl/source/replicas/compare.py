@@ -36,7 +36,7 @@ from bkctl.source.scan.renewal import STALLED, Renewals
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.source.model.request import SourceRequest
 
 _Request = TypeVar("_Request", bound="SourceRequest")

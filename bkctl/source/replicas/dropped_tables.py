@@ -18,7 +18,7 @@ from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, part_of
 
 if TYPE_CHECKING:
-    from bkctl.cluster.open_store import OpenStore
+    from bkctl.raft.open_store import OpenStore
 
 _KEYSPACE_PREFIX = 4
 _Indexes = dict[int, frozenset[int]]

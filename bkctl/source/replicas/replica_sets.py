@@ -20,8 +20,8 @@ from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.plan.build_plan import plan_regions
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.stores import Stores
     from bkctl.source.plan.build_plan import Regions
 
 

@@ -30,7 +30,7 @@ from bkctl.source.model.range_progress import Span, covers, finished_span
 from bkctl.storage.base import Storage, map_concurrently
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 
 _READ_CHUNK = 4 << 20
 

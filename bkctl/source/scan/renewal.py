@@ -22,7 +22,7 @@ from bkctl.source.scan.retry import ranges_of
 from bkctl.store.snapshot.space_guard import Needs
 
 if TYPE_CHECKING:
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.regions import ClusterRegions
-from bkctl.cluster.salvaged_stores import SalvagedStores
-from bkctl.cluster.stores import Stores
 from bkctl.errors import LowSpaceError
 from bkctl.process.shortage import cores
+from bkctl.raft.regions import ClusterRegions
+from bkctl.raft.salvaged_stores import SalvagedStores
+from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
 from bkctl.repository.read.chain_excerpt import Excerpts

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.caught_up import accept_caught_up
-from bkctl.cluster.salvaged_stores import SalvagedStores
-from bkctl.cluster.stores import combined_store_options
 from bkctl.errors import CorruptionError, SourceError, WorkerDiedError
+from bkctl.raft.caught_up import accept_caught_up
+from bkctl.raft.salvaged_stores import SalvagedStores
+from bkctl.raft.stores import combined_store_options
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.open_stores import open_request
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 
 if TYPE_CHECKING:
-    from bkctl.cluster.regions import ClusterRegions
-    from bkctl.cluster.stores import Stores
+    from bkctl.raft.regions import ClusterRegions
+    from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
     from bkctl.regions.region import Region
     from bkctl.source.dispatch.executor import Executor

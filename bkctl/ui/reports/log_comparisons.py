@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from bkctl.codec.tso import format_ts
-from bkctl.maintain.compare.replay_differences import Fault
-from bkctl.maintain.compare.replay_report import (
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.verify.against.replay_differences import Fault
+from bkctl.verify.against.replay_report import (
     Cause,
     Handled,
     LogComparison,
     ReplayFinding,
     Subject,
 )
-from bkctl.ui.metrics.outcome import Failure
-from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal import table_names as naming
-from bkctl.ui.terminal.human import format_count
-from bkctl.ui.terminal.keys import describe_key
 
 _MAX_SHOWN, _MAX_NAMED = 30, 5
 _FAULTS = {

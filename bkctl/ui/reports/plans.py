@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
-from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.errors import CorruptionError
+from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import Gap, Skipped

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from bkctl.consistency.report import (
+from bkctl.tidb.schema.identifiers import quoted
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.verify.rows.report import (
     CounterFinding,
     Example,
     Fault,
@@ -14,11 +19,6 @@ from bkctl.consistency.report import (
     RowReport,
     Skip,
 )
-from bkctl.tidb.schema.identifiers import quoted
-from bkctl.ui.metrics.outcome import Failure
-from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count
-from bkctl.ui.terminal.keys import describe_key
 
 _MAX_SHOWN, _MAX_NAMED = 50, 3
 _FAULTS = {

@@ -21,8 +21,8 @@ from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex
 
 if TYPE_CHECKING:
-    from bkctl.maintain.compare.difference_counts import Since
-    from bkctl.maintain.verify.result import Verification
+    from bkctl.verify.against.difference_counts import Since
+    from bkctl.verify.result import Verification
 
 _MAX_SHOWN = 50
 

@@ -13,9 +13,6 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
-from bkctl.maintain.compare.comparison_plan import Against
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
@@ -28,6 +25,9 @@ from bkctl.source.model.request import RegionMapLoader
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import merged, report_of, sums
 from tests.support.soak import IS_SOAK, rounds, some

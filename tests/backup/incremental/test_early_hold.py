@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from bkctl.cluster.stores import LocalStores
 from bkctl.errors import SourceError
+from bkctl.raft.stores import LocalStores
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import HELD_SECONDS, GcHold
 from tests.support.console import Outcome, bkctl

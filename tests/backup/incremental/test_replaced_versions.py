@@ -9,9 +9,6 @@ from rocksdict import Options, SstFileWriter
 
 from bkctl.backup import pipeline
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
-from bkctl.maintain.compare.comparison_plan import Against
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import changed_segments
 from bkctl.mvcc.scan.changed_values import ValueComparison
@@ -24,6 +21,9 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from tests.maintain.merge.chains import merged, report_of
 from tests.support.backup_schedule import LONG, Nights, at, chain_shows, store_shows
 from tests.support.fake_cluster.cluster import Cluster

@@ -13,7 +13,7 @@ import pytest
 from bkctl.backup.parts.range_union import select_disjoint
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import PartState
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from tests.backup.parts.test_seal_model import Folder, in_any_order, read_of
 from tests.cluster.judge import Taken
 from tests.cluster.simulator import Cluster

@@ -21,7 +21,7 @@ from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
-from tests.source.dask.stores import figures
+from tests.remote.dask.stores import figures
 from tests.support.backup_schedule import chain_shows
 from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import unpack
@@ -125,8 +125,8 @@ def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
 def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
     dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.regions.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
-    monkeypatch.setattr("bkctl.tikv.settled_tso.take_settled_tso", lambda *_, **__: None)
+    monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
+    monkeypatch.setattr("bkctl.clients.settled_tso.take_settled_tso", lambda *_, **__: None)
     monkeypatch.setattr(tidb_safe_point, "stored_safe_point", lambda _: END_TS + 1)
     fleet = Fleet(dead3, tmp_path / "repository", allow_minority=True, **ACKED)
     done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "0s", "--no-resolve-locks")

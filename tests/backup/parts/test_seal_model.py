@@ -17,11 +17,11 @@ import pytest
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import AsOf, PartState, read_state
-from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge
 from tests.cluster.stores import Led, Left, elect
-from tests.cluster.test_replica_selection_simulated import play
+from tests.raft.test_replica_selection_simulated import play
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.remote.topology.test_executor import run
 from tests.source.plan.test_assignment import ROWS, make_stores
-from tests.source.topology.test_executor import run
 from tests.support.console import bkctl
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.stores import pairs_of

@@ -13,7 +13,7 @@ from bkctl.commands.options.topology import TopologyOptions
 from bkctl.errors import UsageError
 from bkctl.history.model import KeyHistory, Version
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.source.topology import executor
+from bkctl.remote.topology import executor
 from examples.tikv_store import TikvStore
 from tests.source.plan.test_assignment import KEYS, ROWS, corrupt, make_stores
 from tests.support.console import bkctl

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
-from tests.regions.fake_pd import answering, fake_pd
 from tests.support.console import Outcome, bkctl
 
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.thorough
 _TOLD = """
 import os, sys
 os.umask(int(os.environ["UMASK"], 8))
-from bkctl.cluster.raft_apply import replayer
+from bkctl.raft.raft_apply import replayer
 from bkctl.restore import sst_check_and_build as build
 from bkctl.sst.write import writer
 from bkctl.storage import local

@@ -17,13 +17,13 @@ from bkctl.backup import pipeline as taking
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
+from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
-from tests.maintain.compare.chains import Chain
-from tests.regions.fake_pd import answering, fake_pd
 from tests.support.console import Outcome, bkctl, process
 from tests.support.oracles import require_shared
 from tests.support.soak import IS_SOAK
 from tests.support.take_backup import backup
+from tests.verify.against.chains import Chain
 
 pytestmark = pytest.mark.thorough
 

@@ -12,6 +12,7 @@ from itertools import count
 import msgspec
 import pymysql
 
+from bkctl.clients.sql import SqlClient, SqlServer
 from bkctl.history.changes import read_changes
 from bkctl.history.model import Version
 from bkctl.history.output.rows import json_lines
@@ -22,7 +23,6 @@ from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import Plan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
-from bkctl.tikv.sql import SqlClient, SqlServer
 from tests.history.random.tables import DATABASE, Column, Handle, Row, Table
 from tests.history.undo.world import MARK_KEY, MemoryHistory
 from tests.tidb import made

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
+from bkctl.clients import reading
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import GcPassedError
 from bkctl.history.model import KeyHistory, Version
@@ -19,7 +20,6 @@ from bkctl.history.sources import cluster_scan
 from bkctl.history.sources.cluster import cluster_history
 from bkctl.history.sources.joined import JoinedHistory
 from bkctl.process.events import Routine
-from bkctl.tikv import reading
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault

@@ -16,7 +16,7 @@ from bkctl.history.sources.backups import backup_history
 from bkctl.history.sources.log import log_history
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.log.backup import open_log
+from bkctl.pitr.log.backup import open_log
 from bkctl.repository.read import batch_reader
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, hash_range, table_prefix

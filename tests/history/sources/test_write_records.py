@@ -14,7 +14,7 @@ from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources import write_records
 from bkctl.history.sources.write_records import Records, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.log import sorting
+from bkctl.pitr.log import sorting
 
 KEYS = (b"", b"a", b"a\0", b"12345678", b"123456789", b"\xff" * 20)
 Stored = dict[bytes, list[tuple[int, int, bytes, bytes, int]]]

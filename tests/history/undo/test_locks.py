@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from bkctl.clients.sql import StatementRejectedError
 from bkctl.history.undo import apply, locks
-from bkctl.tikv.sql import StatementRejectedError
 from tests.history.undo.world import World
 
 CHILDREN = [(n, n % 3 + 1) for n in range(100, 190)]

@@ -8,6 +8,7 @@ import sqlite3
 from collections import defaultdict
 from itertools import count
 
+from bkctl.clients.sql import StatementRejectedError
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.undo.apply import Applier
@@ -18,7 +19,6 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
-from bkctl.tikv.sql import StatementRejectedError
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import compose
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import merged, report_of
 from tests.support.soak import some

@@ -7,10 +7,10 @@ import json
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.storage.local import LocalStorage
+from bkctl.verify.files.chain import load_checked_chain
 from tests.repository.repositories import publish
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bkctl.clients.importing import Importer
+from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.repository.locking import lock
 from bkctl.repository.locking.owner import this_process
@@ -22,8 +24,6 @@ from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.tikv.importing import Importer
-from bkctl.tikv.pd import PdClient
 from tests.restore.into_cluster import Archive, restore
 from tests.storage.clouds import Endpoints, url_of
 from tests.support.fake_cluster.cluster import Cluster
@@ -176,7 +176,7 @@ def test_a_stopped_store_gets_every_file_when_another_machine_resumes(
             cluster.state.stores[2].state_name = "Disconnected"
         put(*arguments)
 
-    monkeypatch.setattr("bkctl.tikv.importing._MODE_TRY_SECONDS", 0.01)
+    monkeypatch.setattr("bkctl.clients.importing._MODE_TRY_SECONDS", 0.01)
     monkeypatch.setattr(Importer, "put", stop_and_put)
     with Cluster(tmp_path, stores=3) as cluster:
         request = ClusterRequest(

@@ -12,29 +12,29 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
+from bkctl.clients.pd import PdClient
 from bkctl.codec.cipher import make_cipher
 from bkctl.commands.restore import command
 from bkctl.errors import ClusterError, WorkerDiedError
+from bkctl.remote.dask import host_pool
+from bkctl.remote.topology.executor import RemoteCluster, topology_executor
+from bkctl.remote.topology.login import Login
+from bkctl.remote.topology.topology_file import read_topology
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.restore.cluster import hosts as host_work
 from bkctl.restore.cluster.host_worker import HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.hosts import in_jobs
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.security import SentTls, Tls
-from bkctl.source.dask import host_pool
-from bkctl.source.topology.executor import RemoteCluster, topology_executor
-from bkctl.source.topology.login import Login
-from bkctl.source.topology.topology_file import read_topology
 from bkctl.storage.local import LocalStorage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
-from bkctl.tikv.pd import PdClient
 from bkctl.ui.terminal import log
 from examples.make_store import END_TS, MID_TS, row_key
 from tests.maintain.merge.chains import take_chain
+from tests.remote.topology.host_jobs import exit_agent
 from tests.restore.cluster import test_preflight as raw
 from tests.restore.into_cluster import Archive, restore
 from tests.restore.tidb import test_run as tables
-from tests.source.topology.host_jobs import exit_agent
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients import importing
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
 from bkctl.process import heartbeat
 from bkctl.repository.read.pair_batches import PairBatch, Version
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
-from bkctl.tikv import importing
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault

@@ -8,15 +8,15 @@ import random
 import weakref
 from pathlib import Path
 
+from bkctl.clients.importing import Importer
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
 from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import Change, TikvProperties, write_records
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.tikv.importing import Importer
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import StoreData
 from tests.support.fake_cluster.reading import Read, visible

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.release import Release
 from bkctl.restore.cluster.downgrade import describe_downgrade
 from bkctl.tidb.tablecodec import string_key
-from bkctl.tikv.release import Release
 from tests.restore.cluster.test_pd_settings import put_entry, statuses
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster

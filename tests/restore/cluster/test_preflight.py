@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.raw_writes import RawChange, write_raw
-from bkctl.tikv.tikv import StoreClient
 from examples.make_store import END_TS
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore

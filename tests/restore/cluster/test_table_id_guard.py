@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.tikv.pd import PdClient
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster

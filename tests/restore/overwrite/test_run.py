@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import CancelledError
 from bkctl.restore.overwrite import run as as_new
 from bkctl.restore.overwrite.schema_match import OverwriteScope
-from bkctl.tikv.pd import PdClient
-from bkctl.tikv.tikv import StoreClient
-from bkctl.tikv.transaction import Transaction
 from examples.tikv_store import TikvStore
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster

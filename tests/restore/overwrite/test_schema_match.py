@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.transaction import Transaction
 from bkctl.tidb.tablecodec import TablePart
-from bkctl.tikv.transaction import Transaction
 from tests.restore.overwrite.test_run import put_back, write
 from tests.support.br.archives import BrArchive, schema
 from tests.support.console import bkctl

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.importing import Importer
 from bkctl.errors import ClusterError
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
-from bkctl.tikv.importing import Importer
 from tests.restore.tidb.test_run import Made
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.restore.tidb import insert, load_methods, statistics
-from bkctl.tikv.transaction import Transaction
 from tests.restore.tidb import test_run
 from tests.restore.tidb.test_run import expected_orders, in_use, restore, rows_of
 from tests.support.fake_cluster.importing import ImportService

@@ -14,8 +14,6 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
@@ -23,6 +21,8 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.backup_model import MAX_TS, History
 from tests.support.forked import started

@@ -20,11 +20,7 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import UsageError
-from bkctl.maintain.compare.comparison_plan import Against
 from bkctl.maintain.merge.merge import MergeRequest, merge
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.result import Verification
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
@@ -34,6 +30,10 @@ from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.result import Verification
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.open_store import KeptOpen
 from tests.support.soak import rounds

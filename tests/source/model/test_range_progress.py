@@ -13,8 +13,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.codec import memcomparable
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
@@ -32,6 +30,8 @@ from bkctl.source.model.range_progress import (
 from bkctl.storage.url import parse_storage
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from tests.support.oracles import OracleLine, read_oracle, require_shared
 from tests.support.soak import rounds, some
 from tests.support.take_backup import Quiet, backup, cut_short, files_of, whole

@@ -19,7 +19,7 @@ from bkctl.source.plan.assignment import assign
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import FAMILIES
-from tests.cluster.test_replica_selection import VOTERS, left_of, region_of
+from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.support.console import bkctl
 from tests.support.plain_readers import block_entries
 from tests.system.real_tikv.test_lost_primary import sst_files

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from bkctl.cluster.raft_apply.stored_replicas import apply_state_key
 from bkctl.codec.proto.raft_serverpb_pb2 import RaftApplyState
+from bkctl.raft.raft_apply.stored_replicas import apply_state_key
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.source.model.key_lookup import overlapping

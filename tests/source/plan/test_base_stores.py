@@ -5,7 +5,7 @@ import pytest
 from bkctl.source.plan import base_stores
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_replica_selection_simulated import play
+from tests.raft.test_replica_selection_simulated import play
 from tests.support.backup_schedule import chain_shows
 from tests.support.inline_execution import at_once
 from tests.support.soak import some

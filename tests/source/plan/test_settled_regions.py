@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.stores import open_stores
+from bkctl.raft.stores import open_stores
 from bkctl.source.plan.absent_stores import describe_absent_stores
 from bkctl.source.plan.settled_regions import running_quorums
 from bkctl.store.open_store import SourceOptions

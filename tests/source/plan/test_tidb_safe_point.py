@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import parse_timestamp
+from bkctl.raft.stores import Stores
 from bkctl.source.plan.tidb_safe_point import parse_time, stored_safe_point
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore

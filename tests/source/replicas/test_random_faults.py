@@ -18,7 +18,7 @@ from bkctl.source.replicas import digests
 from bkctl.source.replicas.compare import compare_replicas
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_replica_selection_simulated import play
+from tests.raft.test_replica_selection_simulated import play
 from tests.source.replicas.clusters import (
     DROPPED,
     TABLES,

@@ -56,7 +56,7 @@ def test_a_resumed_backup_compares_at_its_own_timestamp(tmp_path):
 def test_a_reserved_safe_point_keeps_the_comparison_at_the_end_timestamp(pd_safe_point, is_own):
     stores = SimpleNamespace(sources=[SimpleNamespace(is_live=True)])
     with (
-        mock.patch("bkctl.tikv.pd.PdClient") as client,
+        mock.patch("bkctl.clients.pd.PdClient") as client,
         mock.patch.object(compare, "stored_safe_point", return_value=None),
         GcHold(mock.Mock(), 0, pytest.fail) as hold,
     ):

@@ -13,20 +13,20 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
-from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.raft.raft_apply.replayer import RaftReplayer
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
+from bkctl.remote.dask.remote import RemoteSource
 from bkctl.source import stores as opening
-from bkctl.source.dask.remote import RemoteSource
 from bkctl.source.dispatch import lock_retry
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.scan import rescan
 from bkctl.source.scan.some_stores import renumbered
 from tests.cluster.stores import FAMILIES
+from tests.remote.topology.test_executor import run
 from tests.source.plan.test_assignment import END_TS, ROWS, make_stores
-from tests.source.topology.test_executor import run
 from tests.support.console import Outcome, bkctl
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.stores import pairs_of

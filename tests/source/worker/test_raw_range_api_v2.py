@@ -14,9 +14,6 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
-from bkctl.maintain.compare.comparison_plan import Against
-from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.restore.directory.run import restore
@@ -24,6 +21,9 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.comparison_plan import Against
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import merged, report_of, sums
 from tests.support.backup_model import crc64

@@ -7,7 +7,7 @@ import json
 import pytest
 from google.auth.credentials import AnonymousCredentials
 
-from bkctl.source.topology.executor import _storage_environment
+from bkctl.remote.topology.executor import _storage_environment
 from bkctl.storage.gcs.client import open_session
 from bkctl.storage.url import parse_storage
 

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
-from bkctl.cluster.replayed_store import RaftSource
 from bkctl.errors import CorruptionError
+from bkctl.raft.replayed_store import RaftSource
 from bkctl.source.dispatch.local_executor import check_store
 from bkctl.store.db.open_database import open_database
 from bkctl.store.format.manifest import LiveFile

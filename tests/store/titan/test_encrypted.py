@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft_apply.encrypted_kv import EncryptedKv
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.raft.raft_apply.encrypted_kv import EncryptedKv
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions

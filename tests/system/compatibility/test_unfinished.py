@@ -22,7 +22,7 @@ from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.source.scan.checkpoints import keep_finished
 from bkctl.storage.url import open_storage, parse_storage
-from tests.cluster.test_replica_choice import replica_status
+from tests.raft.test_replica_choice import replica_status
 from tests.support.console import bkctl
 from tests.support.take_backup import files_of
 from tests.system.compatibility.make import CIPHER

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from bkctl.cluster.stores import open_source
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.errors import BkctlError
+from bkctl.raft.stores import open_source
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
-from tests.cluster.raft_log.reference_reader import read_log
+from tests.raft.raft_log.reference_reader import read_log
 from tests.support.console import bkctl
 from tests.support.real_stores import acked_writes, truth, unpack
 from tests.support.soak import rounds, some

@@ -28,8 +28,8 @@ TIMEOUT = 120.0
 """The seconds after which a command counts as hung."""
 
 _UNUSED = (
-    "bkctl.source.dask",
-    "bkctl.source.topology",
+    "bkctl.remote.dask",
+    "bkctl.remote.topology",
     "bkctl.bench",
     "bkctl.codec.proto",
     "bkctl.commands.bench",
@@ -39,7 +39,7 @@ _UNUSED = (
     "bkctl.storage.azure",
     "bkctl.storage.gcs",
     "bkctl.storage.s3",
-    "bkctl.tikv",
+    "bkctl.clients",
 )
 """Modules that a rescue does not need. Each loaded module makes a fork slower."""
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from bkctl.cluster.stores import open_stores
 from bkctl.codec.crc64 import crc64
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key, split_versioned
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
+from bkctl.raft.stores import open_stores
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.storage.url import open_storage, parse_storage

@@ -44,8 +44,8 @@ def generate(folder, rows):
 def run_with_proof(path):
     """Run bkctl as if the store were running, and had given the proof in the file `path`."""
     from bkctl.__main__ import program
-    from bkctl.cluster import replayed_store
-    from bkctl.cluster.raft_apply import replayer
+    from bkctl.raft import replayed_store
+    from bkctl.raft.raft_apply import replayer
 
     proof = msgspec.msgpack.decode(path.read_bytes(), type=Proof)
     replayer.lock_holder = lambda _: proof.owner.pid

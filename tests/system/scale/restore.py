@@ -22,25 +22,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
+from bkctl.clients.splitting import keys_per_scattered_region
+from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
-from bkctl.maintain.check.file import WRITE
 from bkctl.process.pool import Emitted, JobDone
 from bkctl.regions.region import Peer, Region, RegionEpoch
+from bkctl.remote.dask import bridge
+from bkctl.remote.dask.cluster_file import ClusterStore
+from bkctl.remote.dask.host_pool import HostPool
+from bkctl.remote.dask.messages import Parcel
+from bkctl.remote.dask.scheduler import DaskWorker
 from bkctl.restore.cluster.hosts import HostWork
 from bkctl.restore.cluster.load import in_groups, load_on_hosts
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
-from bkctl.source.dask import bridge
-from bkctl.source.dask.cluster_file import ClusterStore
-from bkctl.source.dask.host_pool import HostPool
-from bkctl.source.dask.messages import Parcel
-from bkctl.source.dask.scheduler import DaskWorker
 from bkctl.storage.base import ObjectInfo
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
-from bkctl.tikv.splitting import keys_per_scattered_region
-from bkctl.tikv.tikv import StoreClient
+from bkctl.verify.files.file import WRITE
 from tests.system.scale import simulate
 
 _SLOTS = 4

@@ -10,9 +10,9 @@ from bkctl.backup.finalize import br_schemas as schemas
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
-from bkctl.maintain.check.metadata import check_metadata
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
+from bkctl.verify.files.metadata import check_metadata
 from examples.tikv_store import TikvStore
 from tests.support.br.table_rules import TablesArchive
 from tests.support.console import bkctl

@@ -1,0 +1,218 @@
+"""Ask TiKV which key ranges have commits in a time range, without reading the older data.
+
+The question is an incremental backup to the `noop` storage, which discards the files. For each
+Region in each range, the leader reports how many keys have a Put or a Delete in the time range. It
+skips the SST files that are older, bypasses the block cache, and runs on the backup threads, which
+TiKV throttles when it is busy. A response is complete for its keys: it comes from one snapshot, and
+a lock that could hide a commit is an error. Keys that no response covers are requested again.
+
+TiKV's change feed would name the keys, but it leaves out the writes of some DDL, disturbs TiCDC's
+subscriptions when it fails, and has assertions that crash TiKV up to 8.5.3.
+
+Source: TiKV's components/backup/src/endpoint.rs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from operator import attrgetter
+
+from msgspec import Struct
+
+from bkctl.clients.pd import describe_rpc_error
+from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, StoreClient
+from bkctl.codec.memcomparable import decode, encode
+from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
+from bkctl.errors import ClusterError
+from bkctl.process.deadline import RetryCause
+from bkctl.regions.region import Region
+
+KeyRange = tuple[bytes, bytes]
+"""The user keys `[start, end)`. The end is never empty."""
+
+_BATCH = 512
+_TRY_SECONDS = 300.0
+_MOST_LOCK_TRIES = 3
+# A new request to PD costs about as much as passing over this many Regions.
+_MOST_SKIPPED = 256
+
+
+class Span(Struct, frozen=True, gc=False):
+    """A key range with at most `keys` changed keys, or an unknown number if that is None."""
+
+    start: bytes
+    end: bytes
+    keys: int | None
+
+
+class _Piece(Struct, frozen=True, gc=False):
+    """The part of a key range in one Region. `store_id` is its leader's, or 0 if PD knows none."""
+
+    start: bytes
+    end: bytes
+    store_id: int
+
+
+class _Answers(Struct):
+    """The responses to one round of requests, the keys found locked, and the last failure."""
+
+    spans: list[Span] = []
+    locked: list[bytes] = []
+    problem: str = "a Region has no leader"
+
+
+class ChangeFinder:
+    """Finds the key ranges that have a Put or a Delete in (`start_ts`, `end_ts`].
+
+    `end_ts` must be settled. `clear_locks` resolves the locks of a key range. `on_progress` is
+    called after each response. `problem` says why TiKV is no longer asked, once that is so.
+    """
+
+    def __init__(
+        self,
+        stores: StoreClient,
+        start_ts: int,
+        end_ts: int,
+        clear_locks: Callable[[bytes, bytes], None],
+        on_progress: Callable[[], None],
+    ) -> None:
+        self._stores, self._start_ts, self._end_ts = stores, start_ts, end_ts
+        self._clear_locks, self._on_progress = clear_locks, on_progress
+        # A backup from timestamp 0 is a full one, which leaves out deletes.
+        self.problem = "" if start_ts else "the time range has no start"
+        self.checked = 0
+
+    def find(self, ranges: Sequence[KeyRange]) -> Iterator[Span]:
+        """Yield the parts of ascending, disjoint ranges that may have changed, in key order.
+
+        No blocking lock is left in the other parts, or in a part whose `keys` is known.
+        """
+        pieces = self._pieces(ranges)
+        while batch := list(islice(pieces, _BATCH)):
+            yield from sorted(self._find_in(batch), key=attrgetter("start"))
+
+    def _find_in(self, pieces: list[_Piece]) -> Iterator[Span]:
+        deadline, lock_tries = self._stores.pd.deadline(DEADLINE_SECONDS), Counter[bytes]()
+        while pieces and not self.problem:
+            answers = self._ask(pieces)
+            covered, gaps = _cover(pieces, answers.spans)
+            yield from (span for span in covered if span.keys)
+            left, has_advanced = [], bool(covered)
+            for start, end in gaps:
+                if any(start <= key < end for key in answers.locked):
+                    has_advanced = True
+                    lock_tries[start] += 1
+                    # The locks of a transaction that commits later can stay for hours.
+                    if lock_tries[start] >= _MOST_LOCK_TRIES:
+                        yield Span(start, end, None)
+                        continue
+                    self._clear_locks(start, end)
+                left.append((start, end))
+            if has_advanced:
+                deadline = self._stores.pd.deadline(DEADLINE_SECONDS)
+            elif not self.problem:
+                try:
+                    deadline.wait(RetryCause.UNREACHABLE, answers.problem)
+                except ClusterError as e:
+                    self.problem = str(e)
+            pieces = list(self._pieces(left))
+        yield from (Span(piece.start, piece.end, None) for piece in pieces)
+
+    def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[_Piece]:
+        """Cut ranges at Region boundaries.
+
+        TiKV crashes at an empty range, and at a boundary that it cannot decode. Neither is sent.
+        """
+        regions: Iterator[Region] = iter(())
+        region: Region | None = None
+        for start, end in ranges:
+            upper = encode(end)
+            while start < end:
+                key = encode(start)
+                if region is None or b"" < region.end_key <= key:
+                    near = islice(regions, _MOST_SKIPPED)
+                    region = next((one for one in near if not b"" < one.end_key <= key), None)
+                if region is None:
+                    regions = self._stores.pd.scan_regions(key, encode(ranges[-1][1]))
+                    region = next(regions)
+                stop = decode(region.end_key) if b"" < region.end_key < upper else end
+                yield _Piece(start, stop, region.leader.store_id if region.leader else 0)
+                start = stop
+
+    def _ask(self, pieces: Sequence[_Piece]) -> _Answers:
+        """Send one request to each leader's store, all at the same time."""
+        import grpc
+
+        by_store, answers = defaultdict[int, list[_Piece]](list), _Answers()
+        for piece in pieces:
+            by_store[piece.store_id].append(piece)
+        by_store.pop(0, None)
+        with contextlib.ExitStack() as stack:
+            calls = {}
+            for store_id, own in by_store.items():
+                try:
+                    service = self._stores.services_of(store_id).backup
+                except RegionRefusedError as e:
+                    answers.problem = str(e)
+                    continue
+                calls[store_id] = service.backup(self._request(own), timeout=_TRY_SECONDS)
+                stack.callback(calls[store_id].cancel)
+            for store_id, call in calls.items():
+                answers.problem = f"store {store_id} does not lead a Region that PD says it leads"
+                try:
+                    for response in call:
+                        self._note(store_id, response, answers)
+                except grpc.RpcError as e:
+                    answers.problem = f"store {store_id} does not answer ({describe_rpc_error(e)})"
+                    self._stores.forget(store_id)
+                    if isinstance(e, grpc.Call) and e.code().name in FINAL_CODES:
+                        self.problem = answers.problem
+        return answers
+
+    def _request(self, pieces: Sequence[_Piece]) -> backup_service_pb2.BackupRequest:
+        return backup_service_pb2.BackupRequest(
+            cluster_id=self._stores.pd.cluster_id,
+            start_key=pieces[0].start,
+            end_key=pieces[-1].end,
+            start_version=self._start_ts,
+            end_version=self._end_ts,
+            storage_backend=backup_service_pb2.StorageBackend(noop=backup_service_pb2.Noop()),
+            sub_ranges=[kvrpcpb_pb2.KeyRange(start_key=p.start, end_key=p.end) for p in pieces],
+        )
+
+    def _note(
+        self, store_id: int, response: backup_service_pb2.BackupResponse, answers: _Answers
+    ) -> None:
+        error = response.error
+        if not response.HasField("error"):
+            keys = sum(file.total_kvs for file in response.files) or len(response.files)
+            answers.spans.append(Span(response.start_key, response.end_key, keys))
+            self.checked += 1
+        elif error.kv_error.HasField("locked"):
+            answers.locked.append(error.kv_error.locked.key)
+        else:
+            answers.problem = f"store {store_id} reports: {error.msg or error.region_error.message}"
+        self._on_progress()
+
+
+def _cover(pieces: Sequence[_Piece], spans: list[Span]) -> tuple[list[Span], list[KeyRange]]:
+    """Divide pieces into the parts that `spans` cover, and the gaps between those."""
+    covered, gaps = [], []
+    spans = sorted(spans, key=attrgetter("start"), reverse=True)
+    for piece in pieces:
+        start = piece.start
+        while spans and spans[-1].start < piece.end:
+            span = spans.pop()
+            if start < span.start:
+                gaps.append((start, span.start))
+                start = span.start
+            if start < (stop := min(span.end, piece.end)):
+                covered.append(Span(start, stop, span.keys))
+                start = stop
+        if start < piece.end:
+            gaps.append((start, piece.end))
+    return covered, gaps

@@ -1,0 +1,94 @@
+"""Ask a store to flush its memtables, so that its WAL need not be read.
+
+TiKV has no request for that. But RocksDB flushes a column family before it compacts a range with
+only one bound, and then finds no file with keys up to the byte 0. Sources: `compact` in TiKV's
+src/server/debug.rs, and `CompactRangeInternal` in its RocksDB 6.29 and 8.10.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
+from bkctl.clients.release import Release, oldest_release
+from bkctl.codec.proto import debug_service_pb2
+from bkctl.errors import CancelledError, ClusterError
+from bkctl.store.datadir.owner import Owner
+
+# Add a release only after reading the two functions above in its source.
+_RELEASES = frozenset({Release(6, 5), Release(7, 1), Release(7, 5), Release(8, 1), Release(8, 5)})
+_FAMILIES = ("default", "write", "lock", "raft")
+# This must never be empty, which would compact the entire column family.
+_BEFORE_ALL_KEYS = b"\0"
+_METRICS_SECONDS, _FLUSH_SECONDS, _TURN_SECONDS, _POLL_SECONDS = 10.0, 60.0, 300.0, 0.1
+_LEVEL0 = re.compile(r'\ntikv_engine_num_files_at_level\{cf="(\w+)",db="kv",level="0"\} (\d+)')
+_THROTTLED = re.compile(r"\ntikv_scheduler_(?:throttle_flow|discard_ratio) (?!0\s)")
+
+
+class FlushFailedError(ClusterError):
+    """A flush was requested and not confirmed, so it may still be running."""
+
+
+def flush_store(
+    pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
+) -> None:
+    """Flush a store's KV RocksDB; raise ClusterError with the reason if that could do harm."""
+    import grpc
+
+    from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
+
+    if oldest_release([store]) not in _RELEASES:
+        raise ClusterError(f"bkctl does not know how TiKV {store.version} flushes")
+    if owner.flush_obstacle:
+        raise ClusterError(owner.flush_obstacle)
+    stub = DebugStub(pd.channels.to(store.address))
+    try:
+        metrics = stub.GetMetrics(debug_service_pb2.GetMetricsRequest(), timeout=_METRICS_SECONDS)
+        _check_load(metrics.prometheus, owner.level0_limit)
+        for family in _FAMILIES:
+            if is_cancelled():
+                raise CancelledError(0)
+            request = debug_service_pb2.CompactRequest(
+                db=debug_service_pb2.KV, cf=family, to_key=_BEFORE_ALL_KEYS, threads=1
+            )
+            stub.Compact(request, timeout=_FLUSH_SECONDS)
+    except grpc.RpcError as e:
+        raise FlushFailedError(f"the request failed ({describe_rpc_error(e)})") from None
+
+
+def _check_load(metrics: str, level0_limit: int) -> None:
+    counts = {family: int(count) for family, count in _LEVEL0.findall(metrics)}
+    if not level0_limit or counts.keys() != set(_FAMILIES):
+        raise ClusterError("it is unknown how close its level 0 is to a write stall")
+    # The metrics can be ten seconds old, hence the wide margin.
+    if 2 * (max(counts.values()) + 1) > level0_limit:
+        raise ClusterError("its level 0 is close to a write stall")
+    if _THROTTLED.search(metrics):
+        raise ClusterError("it is throttling writes")
+
+
+@contextmanager
+def turn_to_flush(host: str, is_cancelled: Callable[[], bool]) -> Iterator[None]:
+    """Wait until no other thread or process of this machine flushes a store on `host`.
+
+    The lock is the name of an abstract socket, which needs no shared directory and ends with its
+    process. Raise ClusterError if the wait is too long.
+    """
+    name = f"\0bkctl-flush-{hashlib.sha256(host.encode()).hexdigest()[:32]}"
+    until = time.monotonic() + _TURN_SECONDS
+    with socket.socket(socket.AF_UNIX) as lock:
+        while True:
+            with suppress(OSError):
+                lock.bind(name)
+                break
+            if is_cancelled():
+                raise CancelledError(0)
+            if time.monotonic() > until:
+                raise ClusterError("another store on its host is being flushed")
+            time.sleep(_POLL_SECONDS)
+        yield

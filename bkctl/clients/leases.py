@@ -1,0 +1,61 @@
+"""Grant, renew and examine leases of the etcd in PD, which tell whether their holder is alive.
+
+A lease has no keys, and renewing it writes nothing. A new etcd leader gives every lease its full
+time again, so a lease can last longer than it has reported, but never less long.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from bkctl.clients.pd import PdClient
+from bkctl.codec.proto.etcd_lease_pb2 import LeaseGrantRequest, LeaseRequest
+
+if TYPE_CHECKING:
+    import grpc
+
+    from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseStub
+
+
+def grant(pd: PdClient, seconds: int) -> int:
+    """Return the ID of a new lease that expires `seconds` after its last renewal."""
+    request = LeaseGrantRequest(TTL=seconds)
+    return pd.ask_leader(lambda to, timeout: _stub(to).LeaseGrant(request, timeout=timeout)).ID
+
+
+def renew(pd: PdClient, lease: int) -> bool:
+    """Give a lease its full time again. Return False if it has expired."""
+
+    def ask(to: grpc.Channel, timeout: float) -> bool:
+        answers = _stub(to).LeaseKeepAlive(iter((LeaseRequest(ID=lease),)), timeout=timeout)
+        return any(answer.TTL > 0 for answer in answers)
+
+    return pd.ask_leader(ask)
+
+
+def seconds_left(pd: PdClient, lease: int) -> int:
+    """Return the whole seconds until a lease expires, or a negative number if it has."""
+    request = LeaseRequest(ID=lease)
+    return pd.ask_leader(
+        lambda to, timeout: _stub(to).LeaseTimeToLive(request, timeout=timeout)
+    ).TTL
+
+
+def revoke(pd: PdClient, lease: int) -> None:
+    """End a lease for good, unless etcd has done so."""
+    import grpc
+
+    def ask(to: grpc.Channel, timeout: float) -> None:
+        try:
+            _stub(to).LeaseRevoke(LeaseRequest(ID=lease), timeout=timeout)
+        except grpc.RpcError as e:
+            if not isinstance(e, grpc.Call) or e.code() is not grpc.StatusCode.NOT_FOUND:
+                raise
+
+    pd.ask_leader(ask)
+
+
+def _stub(channel: grpc.Channel) -> LeaseStub:
+    from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseStub
+
+    return LeaseStub(channel)

@@ -1,0 +1,343 @@
+"""Resolve the locks of transactions whose client is gone, as every TiKV client does.
+
+The status of the primary key decides a transaction. If its TTL has expired, it is rolled back, or
+committed if it is an async commit that has written all of its locks. Its remaining locks are then
+committed or rolled back accordingly. A live transaction is never ended. A reader can push its
+min_commit_ts above the read's timestamp, and then bypass its locks. That is impossible for an async
+commit, and for a transaction that has not written its primary lock yet.
+
+Source: client-go's txnkv/txnlock (lock_resolver.go), TiKV's check_txn_status.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from msgspec import Struct
+
+from bkctl.clients.batches import answers_by_region
+from bkctl.clients.tikv import StoreClient
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import Action, CheckTxnStatusResponse, LockInfo, Op
+from bkctl.codec.tso import physical_ms
+from bkctl.errors import ClusterError
+
+_PAGE = 1024
+_KEYS_AT_A_TIME = 256
+_REMEMBERED = 4096
+_MOST_TRIES = 5
+_MAX_DETAILS = 200
+_ALIVE = "its transaction is alive"
+_PUSHED = "its transaction can only commit after the read"
+_ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
+
+
+class OpenLock(Struct, frozen=True):
+    """A transaction lock that cannot be resolved, because its transaction has not ended.
+
+    `key` and `primary` are user keys. `why` is the reason, for messages.
+    """
+
+    key: bytes
+    primary: bytes
+    start_ts: int
+    why: str
+
+    def __str__(self) -> str:
+        return f"key {self.key.hex().upper()} is locked since {self.start_ts}: {self.why}"
+
+
+class _Outcome(Struct, frozen=True):
+    """The outcome of a transaction. `commit_ts` is 0 if it was rolled back."""
+
+    commit_ts: int
+
+
+class LockResolver:
+    """Resolves the locks of abandoned transactions in a running cluster. Not thread-safe.
+
+    `ended` counts the abandoned transactions that were resolved.
+
+    If `bypassed` is passed, `resolve` pushes live transactions as a reader does. It adds the
+    start_ts of each transaction that cannot commit by the read's timestamp, and leaves its locks in
+    place. Use one such set for one timestamp only.
+    """
+
+    def __init__(self, stores: StoreClient, bypassed: set[int] | None = None) -> None:
+        self._stores = stores
+        self._pushes = bypassed is not None
+        self._bypassed = set() if bypassed is None else bypassed
+        self._bypassed_before = frozenset(self._bypassed)
+        self._known: dict[int, _Outcome] = {}
+        self.ended = 0
+
+    def resolve(self, start: bytes, end: bytes, ts: int) -> OpenLock | None:
+        """Resolve the locks that block a read of `[start, end)` at `ts`. An empty end means
+        infinity.
+
+        Return the first lock that remains. If there is none, return None: the leaders of all
+        Regions in the range have then applied the outcomes. Also return None as soon as a page
+        holds only newly bypassed locks, because there may be millions more, and the caller finds
+        any other lock faster by reading again. Raise ClusterError if the cluster does not respond
+        in time or returns inconsistent results.
+        """
+        remaining: OpenLock | None = None
+        key, tries, previous = start, 0, None
+        while True:
+            # No lock has a timestamp that PD has not issued yet, and TiKV rejects such a timestamp.
+            now = self._stores.pd.tso()
+            request = kvrpcpb_pb2.ScanLockRequest(
+                start_key=key, end_key=end, max_version=min(ts, now), limit=_PAGE
+            )
+            page, region = self._stores.scan(lambda store: store.tikv.KvScanLock, request)
+            if page.error.HasField("locked"):  # An in-memory lock that is still being written.
+                lock = page.error.locked
+                return OpenLock(lock.key, lock.primary_lock, lock.lock_version, _ALIVE)
+            check_answer(page.error)
+            # Pushing a transaction past a future timestamp would keep it from committing.
+            read_ts = ts if self._pushes and ts <= now else 0
+            outcomes, open_lock = self._find_outcomes(
+                (lock for lock in page.locks if _blocks(lock, ts)), now, read_ts
+            )
+            tries = tries + 1 if outcomes == previous else 0
+            if outcomes and tries >= _MOST_TRIES:
+                raise ClusterError(
+                    f"cannot resolve transaction locks: region {region.id} still has locks after "
+                    "repeated attempts"
+                )
+            if outcomes:
+                self._clear(key, outcomes)
+                previous = outcomes
+                continue  # Scan again: the Region may have more locks, or may have split.
+            remaining, previous = remaining or open_lock, None
+            if len(page.locks) < _PAGE:
+                key = self._stores.user_key(region.end_key)
+                if not key or (end and key >= end):
+                    return remaining
+            elif all(self._is_newly_bypassed(lock.lock_version) for lock in page.locks):
+                return remaining
+            else:
+                key = page.locks[-1].key + b"\0"
+
+    def _is_newly_bypassed(self, start_ts: int) -> bool:
+        return start_ts in self._bypassed and start_ts not in self._bypassed_before
+
+    def end(self, lock: LockInfo) -> OpenLock | None:
+        """Resolve a lock that blocks a write, and its transaction's other locks in the same Region.
+
+        Return the lock if its transaction is still running, and None if it was resolved. Raise
+        ClusterError if the cluster does not respond in time.
+        """
+        now = self._stores.pd.tso()
+        if _has_expired(lock.lock_version, lock.lock_ttl, now) and self._has_stale_primary(lock):
+            self._release_pessimistic(lock)
+            return None
+        outcomes, open_lock = self._find_outcomes((lock,), now)
+        if outcomes:
+            self._clear(lock.key, outcomes)
+        return open_lock
+
+    def _has_stale_primary(self, lock: LockInfo) -> bool:
+        """Return whether a pessimistic lock names a primary key that is now a secondary key.
+
+        A pessimistic transaction can choose another primary after a failed statement. TiKV before
+        6.5.3 ignores `verify_is_primary`, and would roll the secondary back even if the transaction
+        is committed. This request changes no such lock, because nothing has expired at time 0.
+        """
+        if lock.lock_type != Op.PessimisticLock:
+            return False
+        status = self._status(lock, now=0, read_ts=0)
+        return status.error.HasField("primary_mismatch") or (
+            status.HasField("lock_info") and status.lock_info.primary_lock != lock.primary_lock
+        )
+
+    def _release_pessimistic(self, lock: LockInfo) -> None:
+        """Remove one pessimistic lock, which holds no data, without ending its transaction."""
+        request = kvrpcpb_pb2.PessimisticRollbackRequest(
+            start_version=lock.lock_version, for_update_ts=lock.lock_for_update_ts, keys=[lock.key]
+        )
+        answer, _region = self._stores.call(
+            lock.key, lambda store: store.tikv.KVPessimisticRollback, request
+        )
+        for error in answer.errors:
+            check_answer(error)
+
+    def _find_outcomes(
+        self, locks: Iterable[LockInfo], now: int, read_ts: int = 0
+    ) -> tuple[dict[int, _Outcome], OpenLock | None]:
+        """Find out whether the transactions that own these locks were committed or rolled back.
+
+        Return two things: a dict from each ended transaction's start_ts to its outcome, and the
+        first lock whose transaction is still open (or None). As a side effect, a transaction whose
+        lock TTL has expired is rolled back or committed. If `read_ts` is set, live transactions are
+        pushed past it, and those that can only commit after it are bypassed instead of returned.
+        """
+        outcomes: dict[int, _Outcome] = {}
+        undecided: dict[int, str] = {}
+        open_lock = None
+        for lock in locks:
+            start_ts = lock.lock_version
+            if start_ts in self._bypassed:
+                continue
+            if start_ts not in outcomes and start_ts not in undecided:
+                found = self._find_outcome(lock, now, read_ts)
+                if found == _PUSHED or (
+                    isinstance(found, _Outcome) and 0 < read_ts < found.commit_ts
+                ):
+                    self._bypassed.add(start_ts)
+                elif isinstance(found, _Outcome):
+                    outcomes[start_ts] = found
+                else:
+                    undecided[start_ts] = found
+            if start_ts in undecided and open_lock is None:
+                why = undecided[start_ts]
+                open_lock = OpenLock(lock.key, lock.primary_lock, start_ts, why)
+        return outcomes, open_lock
+
+    def _find_outcome(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
+        """Return the outcome of a lock's transaction, or the reason why it has none yet.
+
+        An expired transaction is rolled back or committed by this call.
+        """
+        start_ts = lock.lock_version
+        if start_ts not in self._known:
+            has_expired = _has_expired(start_ts, lock.lock_ttl, now)
+            if not has_expired and not read_ts:
+                return _ALIVE
+            found = self._ask_primary(lock, now, read_ts)
+            if not isinstance(found, _Outcome):
+                return found
+            if len(self._known) >= _REMEMBERED:
+                self._known.clear()
+            self._known[start_ts] = found
+            self.ended += has_expired and not 0 < read_ts < found.commit_ts
+        return self._known[start_ts]
+
+    def _ask_primary(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
+        status = self._status(lock, now, read_ts)
+        if status.error.HasField("txn_not_found"):
+            if not _has_expired(lock.lock_version, lock.lock_ttl, now):
+                return _ALIVE  # Its primary lock may still be on the way.
+            # The primary lock is missing and the TTL has expired, so prevent a late prewrite.
+            status = self._status(lock, now, read_ts, rollback_if_not_exist=True)
+        check_answer(status.error)
+        if status.lock_ttl and status.lock_info.use_async_commit:
+            if not _has_expired(lock.lock_version, status.lock_ttl, now):
+                # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
+                return _PUSHED if 0 < read_ts < status.lock_info.min_commit_ts else _ALIVE
+            end = self._end_async(status.lock_info)
+            if end is not None:
+                return end
+            status = self._status(lock, now, read_ts, force_sync_commit=True)
+            check_answer(status.error)
+        if status.lock_ttl:
+            return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
+        if not status.commit_version and status.action not in _ROLLED_BACK:
+            return f"TiKV did not commit or roll back its transaction (action {status.action})"
+        return _Outcome(status.commit_version)
+
+    def _status(
+        self,
+        lock: LockInfo,
+        now: int,
+        read_ts: int,
+        *,
+        rollback_if_not_exist: bool = False,
+        force_sync_commit: bool = False,
+    ) -> CheckTxnStatusResponse:
+        """Send CheckTxnStatus for the transaction that owns `lock`, and return TiKV's response.
+
+        Unless `read_ts` is 0, TiKV pushes the min_commit_ts of a running transaction past it.
+        """
+        request = kvrpcpb_pb2.CheckTxnStatusRequest(
+            primary_key=lock.primary_lock,
+            lock_ts=lock.lock_version,
+            caller_start_ts=read_ts,
+            current_ts=now,
+            verify_is_primary=True,
+            rollback_if_not_exist=rollback_if_not_exist,
+            force_sync_commit=force_sync_commit,
+        )
+        primary = lock.primary_lock
+        return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
+
+    def _end_async(self, primary: LockInfo) -> _Outcome | None:
+        """Commit or roll back an async-commit transaction, as its secondary locks determine.
+
+        Return the outcome, or None if the transaction fell back to ordinary two-phase commit.
+        """
+        start_ts, commit_ts = primary.lock_version, primary.min_commit_ts
+        reported_commit_ts: int | None = None
+        for keys, answer in self._by_region(
+            primary.secondaries,
+            lambda store: store.tikv.KvCheckSecondaryLocks,
+            lambda keys: kvrpcpb_pb2.CheckSecondaryLocksRequest(keys=keys, start_version=start_ts),
+        ):
+            check_answer(answer.error)
+            if len(answer.locks) < len(keys):
+                # If one key is committed or rolled back, the entire transaction is.
+                if reported_commit_ts not in (None, answer.commit_ts):
+                    raise ClusterError(
+                        f"cannot resolve locks: the keys of transaction {start_ts} have different "
+                        "commit timestamps, so the cluster's data is inconsistent"
+                    )
+                reported_commit_ts = answer.commit_ts
+                continue
+            if not all(lock.use_async_commit for lock in answer.locks):
+                return None
+            commit_ts = max(commit_ts, *(lock.min_commit_ts for lock in answer.locks))
+        if reported_commit_ts and reported_commit_ts < commit_ts:
+            raise ClusterError(
+                f"cannot resolve locks: transaction {start_ts} was committed at "
+                f"{reported_commit_ts}, before the min_commit_ts of one of its locks"
+            )
+        end = _Outcome(commit_ts if reported_commit_ts is None else reported_commit_ts)
+        for _keys, answer in self._by_region(
+            [*primary.secondaries, primary.key],
+            lambda store: store.tikv.KvResolveLock,
+            lambda keys: kvrpcpb_pb2.ResolveLockRequest(
+                start_version=start_ts, commit_version=end.commit_ts, keys=keys
+            ),
+        ):
+            check_answer(answer.error)
+        return end
+
+    def _clear(self, key: bytes, outcomes: dict[int, _Outcome]) -> None:
+        """Commit or roll back the locks of finished transactions in the Region that contains `key`.
+
+        `outcomes` maps the start_ts of each transaction to its outcome.
+        """
+        infos = [kvrpcpb_pb2.TxnInfo(txn=ts, status=end.commit_ts) for ts, end in outcomes.items()]
+        request = kvrpcpb_pb2.ResolveLockRequest(txn_infos=infos)
+        answer, _region = self._stores.call(key, lambda store: store.tikv.KvResolveLock, request)
+        check_answer(answer.error)
+
+    def _by_region(self, keys: Iterable[bytes], method: Any, make: Any) -> Iterator[Any]:
+        """Send one request per batch of keys in a Region, and yield each batch with its response.
+
+        `method` selects the RPC, and `make` builds the request for a batch.
+        """
+        ordered = sorted(set(keys))
+        return answers_by_region(self._stores, ordered, bytes, method, make, most=_KEYS_AT_A_TIME)
+
+
+def _blocks(lock: LockInfo, ts: int) -> bool:
+    """Return whether the lock blocks a read at `ts`."""
+    if lock.lock_type not in (Op.Put, Op.Del):
+        return False
+    return lock.lock_version <= ts and lock.min_commit_ts <= ts
+
+
+def _has_expired(start_ts: int, ttl: int, now: int) -> bool:
+    return physical_ms(start_ts) + ttl < physical_ms(now)
+
+
+def check_answer(error: kvrpcpb_pb2.KeyError) -> None:
+    """Raise ClusterError if TiKV's response to a transaction request reports an error for a key."""
+    if error.ListFields():
+        field, value = error.ListFields()[0]
+        details = " ".join(str(value).split())[:_MAX_DETAILS]
+        raise ClusterError(
+            f"TiKV rejected a transaction request: {field.name.replace('_', ' ')}: {details}"
+        )

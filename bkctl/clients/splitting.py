@@ -1,0 +1,126 @@
+"""Split Regions and have PD scatter them, so that ingested data is spread over the stores."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+
+from bkctl.clients.pd import PdClient, Scattering
+from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.errors import ClusterError
+
+_AT_ONCE = 64
+_MOVING_SECONDS = 180.0
+_LOOK_SECONDS = 0.2
+_SCATTERED_PER_STORE = 64
+_SCATTER_ROUNDS = 4
+_THREADS = 16
+
+
+def split_and_scatter(
+    stores: StoreClient,
+    keys: Sequence[bytes],
+    warn: Callable[[str], None],
+    tables: Sequence[bytes] = (),
+) -> None:
+    """Split Regions at the sorted user keys, and spread those that start there over the stores.
+
+    Moving a Region takes much longer than splitting it. With many keys, a few Regions per store are
+    therefore scattered first, and each is then split further where it is. The keys in `tables` are
+    always among the first, because TiDB may have split a Region off for each already.
+    """
+    if not keys:
+        return
+    count = sum(not store.is_tiflash for store in stores.pd.stores())
+    step = keys_per_scattered_region(len(keys), count)
+    split_regions(stores, starts := sorted({*keys[::step], *tables}))
+    if count > 1:
+        region_ids = list(dict.fromkeys(stores.region_of(key).id for key in starts))
+        _scatter_regions(stores.pd, region_ids, count, warn)
+    # An upload to a replica that has moved would be wasted.
+    stores.forget_regions()
+    if step > 1:
+        with stores.pd.threads(_THREADS, "split") as threads:
+            rest = (keys[first + 1 : first + step] for first in range(0, len(keys), step))
+            for _ in threads.map(partial(split_regions, stores), rest):
+                pass
+
+
+def keys_per_scattered_region(keys: int, stores: int) -> int:
+    """Return how many of the split keys fall into each Region that is scattered."""
+    return -(-keys // (_SCATTERED_PER_STORE * max(1, stores)))
+
+
+def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
+    """Split Regions at the sorted user keys; raise ClusterError if a split takes too long."""
+    first = 0
+    deadline = stores.pd.deadline(DEADLINE_SECONDS)
+    while first < len(keys):
+        region = stores.region_of(keys[first])
+        bounds = [stores.region_key(key) for key in keys[first : first + _AT_ONCE]]
+        inside = sum(not region.end_key or bound < region.end_key for bound in bounds)
+        wanted = keys[first + (bounds[0] == region.start_key) : first + inside]
+        if wanted:
+            request = kvrpcpb_pb2.SplitRegionRequest(
+                split_keys=wanted, is_raw_kv=not stores.is_encoded
+            )
+            try:
+                answer = stores.try_region(region, lambda store: store.tikv.SplitRegion, request)
+            except RegionRefusedError as e:
+                deadline.wait(e.cause, str(e), e.at_least)
+                continue
+            stores.learn(answer.regions, region)
+        first += inside
+        deadline = stores.pd.deadline(DEADLINE_SECONDS)
+
+
+def _scatter_regions(
+    pd: PdClient, region_ids: Sequence[int], stores: int, warn: Callable[[str], None]
+) -> None:
+    """Have PD spread Regions evenly over the `stores`, and ask again for those that it refuses.
+
+    A failure is only reported to `warn`, because data can be ingested without this step.
+    """
+    left = region_ids
+    try:
+        for _ in range(_SCATTER_ROUNDS):
+            if not left or not (left := _scatter_once(pd, left, f"bkctl-{region_ids[0]}", stores)):
+                return
+            pd.wait(_LOOK_SECONDS)
+        problem = f"PD did not move {len(left):,} of {len(region_ids):,}"
+    except ClusterError as e:
+        problem = str(e)
+    warn(
+        f"cannot scatter the Regions evenly over the stores: {problem}. The restore continues, and "
+        "PD balances them later"
+    )
+
+
+def _scatter_once(pd: PdClient, region_ids: Sequence[int], group: str, stores: int) -> list[int]:
+    """Scatter Regions, wait for them to move, and return those that may not have been scattered.
+
+    Raise ClusterError if a Region takes longer than `_MOVING_SECONDS`.
+    """
+    doubtful: set[int] = set()
+    remaining = iter(region_ids)
+    # PD evens out the number of Regions, in random order within a request. Adjacent Regions have
+    # similar sizes, so small requests even out the bytes too. PD is slow to refuse a request.
+    while batch := list(islice(remaining, _AT_ONCE if doubtful else min(stores, _AT_ONCE))):
+        # Only recent versions of PD say which Regions they have refused.
+        doubtful.update(() if pd.scatter(batch, group) else batch)
+    left = []
+    for region_id in region_ids:
+        end = time.monotonic() + _MOVING_SECONDS
+        while (state := pd.scattering_of(region_id)) is Scattering.RUNNING:
+            if time.monotonic() > end:
+                raise ClusterError(
+                    f"region {region_id} is still moving after {_MOVING_SECONDS:.0f} s"
+                )
+            pd.wait(_LOOK_SECONDS)
+        if state is Scattering.FAILED or (state is Scattering.NONE and region_id in doubtful):
+            left.append(region_id)
+    return left

@@ -1,0 +1,108 @@
+"""Ask PD's HTTP API which stores send no heartbeats, and which are being scaled in.
+
+    GET <pd>/pd/api/v1/stores
+    {"stores": [{"store": {"id": 1, "state_name": "Up"}, "status": {"leader_count": 7}}]}
+
+A store is Disconnected after 20 seconds without a heartbeat, and Down after max-store-down-time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.clients.pd_server import ask_pd
+from bkctl.errors import UsageError
+from bkctl.security import Tls
+
+
+class _Label(Struct):
+    key: str = ""
+    value: str = ""
+
+
+class _Store(Struct):
+    id: int
+    state_name: str
+    address: str = ""
+    labels: tuple[_Label, ...] = ()
+
+
+class _Status(Struct):
+    leader_count: int = 0
+    region_count: int = 0
+
+
+class _Entry(Struct):
+    store: _Store
+    status: _Status
+
+
+class _Listing(Struct):
+    stores: tuple[_Entry, ...]
+
+
+class StoreStates(Struct, frozen=True):
+    """What PD knows about stopped stores. The defaults assume that all stores are running.
+
+    - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
+    - `are_all_stopped`: whether no TiKV store sends heartbeats.
+    - `draining`: the addresses of the stores that are being scaled in and still have replicas.
+    """
+
+    leaderless: frozenset[int] = frozenset()
+    are_all_stopped: bool = False
+    draining: frozenset[str] = frozenset()
+
+
+def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
+    """Return the states of the stores. If PD does not tell, assume that all are running."""
+    try:
+        return ask_pd(urls, "/pd/api/v1/stores", read_store_states, tls)
+    except UsageError:
+        return StoreStates()
+
+
+def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list[str]:
+    """Describe the stores that have replicas and one of the `states`, if PD tells."""
+    try:
+        listed = ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
+    except UsageError:
+        return []
+    return [
+        f"store {each.store.id} at {each.store.address} is {each.store.state_name}"
+        for each in listed
+        if each.store.state_name in states and each.status.region_count
+    ]
+
+
+def _entries(document: object) -> tuple[_Entry, ...]:
+    try:
+        return msgspec.convert(document, _Listing).stores
+    except msgspec.ValidationError as e:
+        raise ValueError(f"the response is not a list of stores: {e}") from None
+
+
+def read_store_states(document: object) -> StoreStates:
+    """Interpret PD's list of stores; raise ValueError if `document` is something else."""
+    tikv = [each for each in _entries(document) if not any(map(_is_tiflash, each.store.labels))]
+    silent = [each for each in tikv if each.store.state_name in ("Disconnected", "Down")]
+    return StoreStates(
+        frozenset(
+            each.store.id
+            for each in silent
+            if each.store.state_name == "Down" or not each.status.leader_count
+        ),
+        are_all_stopped=bool(tikv) and len(silent) == len(tikv),
+        draining=frozenset(
+            each.store.address
+            for each in tikv
+            if each.store.state_name == "Offline" and each.status.region_count
+        ),
+    )
+
+
+def _is_tiflash(label: _Label) -> bool:
+    return label.key == "engine" and label.value.startswith("tiflash")

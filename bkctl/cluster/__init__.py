@@ -1,1 +1,0 @@
-"""Combines several stores into one backup source, using Raft log replay and replica selection."""

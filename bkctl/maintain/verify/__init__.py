@@ -1,1 +1,0 @@
-"""Verify the integrity of backups, and compare them with stores."""

@@ -1,0 +1,269 @@
+"""Open a br log backup, and read the versions that were committed in a range of keys and times."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from copy import copy
+from functools import cached_property
+from itertools import chain, islice
+from pathlib import Path
+
+from msgspec.structs import astuple, replace
+
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.tso import compose, format_ts
+from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.compactions import Compactions, Hole
+from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
+from bkctl.pitr.log.file_times import Times
+from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.pitr.log.metadata import Part, list_metadata
+from bkctl.pitr.log.migrations import read_migrations
+from bkctl.pitr.log.part_index import PartIndex
+from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
+from bkctl.pitr.log.restores import Restore, read_restores
+from bkctl.pitr.log.sorting import sort_batches
+from bkctl.pitr.log.unlisted import UnlistedFiles
+from bkctl.pitr.log.versions import LogVersion, join_values, oldest_start, sortable
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.listing import RootBackupDir, root_name
+from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
+from bkctl.storage.base import Storage
+
+# Longer than any key that TiKV accepts.
+AFTER_ALL_KEYS = b"\xff" * (1 << 14)
+_DAY = compose(86_400_000)
+
+
+class LogBackup:
+    """A br log backup. It has all commits in (`range.start_ts`, `range.end_ts`].
+
+    `cluster_id` is 0 if the log does not record it. The storage must stay open during reads.
+    """
+
+    def __init__(self, storage: Storage, backup_dir: BackupDir, keys: LogKeys) -> None:
+        """Read the log's time range; see `open_log` for the errors."""
+        self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
+        self.where = backup_dir.where
+        meta = read_log_meta(backup_dir)
+        self._migrations = migrations = read_migrations(storage, backup_dir)
+        self.cluster_id, self.task_start_ts = meta.cluster_id, meta.start_version
+        self.range = read_log_range(
+            storage, backup_dir, meta.start_version, migrations.truncated_to
+        )
+        self.salvage: LogSalvage | None = None
+        self._needed_ts = MAX_TS
+
+    @cached_property
+    def _index(self) -> PartIndex:
+        # Listed after the checkpoint was read, so a running task cannot leave a gap before it.
+        storage, backup_dir, start_ts = self._storage, self._backup_dir, self.range.start_ts
+        names = list_metadata(storage, backup_dir)
+        compactions = Compactions(storage, backup_dir, self._migrations, names, start_ts)
+        index = PartIndex(backup_dir, names, compactions)
+        if read_truncation(backup_dir) > start_ts:
+            raise StorageError(f"{self.where}: br log truncate has just run; repeat the command")
+        return index
+
+    @cached_property
+    def unlisted(self) -> UnlistedFiles:
+        """The data files that no metadata lists."""
+        storage, backup_dir, index = self._storage, self._backup_dir, self._index
+        return UnlistedFiles(
+            storage, backup_dir, index, lambda: index.add(list_metadata(storage, backup_dir))
+        )
+
+    @cached_property
+    def restores(self) -> list[Restore]:
+        """The runs of `br restore` during the task. `versions` lacks the rows that they loaded."""
+        return read_restores(self._storage, self._backup_dir, self._migrations.restores)
+
+    def salvaging(self, salvage: LogSalvage) -> LogBackup:
+        """Return a view of the log whose reads pass over damage, and record it in `salvage`."""
+        return self._view(salvage, self._needed_ts)
+
+    def needed_through(self, ts: int) -> LogBackup:
+        """Return a view of the log whose reads pass over damage that is only after `ts`.
+
+        A command looks at later commits for hints, but such damage must not make `ts` unreadable.
+        """
+        return self._view(self.salvage, ts)
+
+    def strict(self) -> LogBackup:
+        """Return a view of the log whose reads pass over no damage."""
+        return self._view(None)
+
+    def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
+        view = copy(self)
+        view._index, view.unlisted, view.restores = self._index, self.unlisted, self.restores
+        view.salvage, view._needed_ts = salvage, needed_ts
+        return view
+
+    def check_covers(self, after_ts: int, through_ts: int) -> None:
+        """Raise UsageError unless the log has all commits in (`after_ts`, `through_ts`]."""
+        first, last = self.range.start_ts, self.range.end_ts
+        for ts in (through_ts, after_ts):
+            if not first <= ts <= last:
+                raise UsageError(
+                    f"{self.where}: the log backup does not reach "
+                    f"{'back ' if ts < first else ''}to {_time(ts)}; it covers "
+                    f"{self.range.describe()}. Specify a time in that range"
+                )
+
+    def is_of_cluster(self, cluster_id: int) -> bool:
+        """Return whether the log may be of this cluster; an ID of 0 is unknown."""
+        return not cluster_id or self.cluster_id in (0, cluster_id)
+
+    def check_cluster(self, cluster_id: int, backup: str) -> None:
+        """Raise UsageError if the backup named `backup` is of another cluster than the log."""
+        if not self.is_of_cluster(cluster_id):
+            raise UsageError(
+                f"{self.where}: the log backup is of cluster {self.cluster_id}, but backup "
+                f"{backup} is of cluster {cluster_id}; specify a backup and a log of one cluster"
+            )
+
+    def has_keys(self, after_ts: int, through_ts: int, start_key: bytes, end_key: bytes) -> bool:
+        """Return False if the metadata shows that `versions` would yield nothing."""
+        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        check = self.damage_check()
+        try:
+            # A skipped part still shows that the task observes these keys.
+            listed = self._index.select(*astuple(bounds), is_write=True)
+            return next(chain(self._writes(check, bounds), listed), None) is not None
+        except DamagedBackupError:
+            if through_ts > self._needed_ts:
+                return True
+            raise
+        except CorruptionError as e:
+            raise DamagedBackupError(str(e)) from None
+
+    def versions(
+        self,
+        after_ts: int,
+        through_ts: int,
+        start_key: bytes = b"",
+        end_key: bytes = b"",
+        work_dir: Path | None = None,
+    ) -> Iterator[LogVersion]:
+        """Yield the commits in (`after_ts`, `through_ts`] of the raw keys `[start_key, end_key)`.
+
+        They come in key order, and then oldest first. An empty `end_key` is unbounded. All parts
+        are checked before the first version is yielded. Raise UsageError if the log does not cover
+        the times or a key is wrong, DamagedBackupError if the log is corrupt, or StorageError.
+        """
+        self.check_covers(after_ts, through_ts)
+        if after_ts >= through_ts:
+            return
+        if through_ts > self._needed_ts:
+            yield from self._looking_ahead(after_ts, through_ts, start_key, end_key, work_dir)
+            return
+        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        check = self.damage_check(work_dir)
+        # A transaction cannot stay open for longer than a day.
+        since = max(0, after_ts - _DAY)
+        on_missing = check.value_finder(lambda: self.unlisted.between(since, through_ts), bounds)
+        try:
+            yield from join_values(sort_batches(self._entries(check, bounds), work_dir), on_missing)
+        except DamagedBackupError:
+            raise
+        except CorruptionError as e:
+            what = str(e).removeprefix(f"{self.where}: ")
+            raise DamagedLogError(f"{self.where}: the log backup is corrupt: {what}") from None
+
+    def _looking_ahead(
+        self, after_ts: int, through_ts: int, start: bytes, end: bytes, work_dir: Path | None
+    ) -> Iterator[LogVersion]:
+        def read(salvage: LogSalvage | None, ts: int) -> Iterator[LogVersion]:
+            return self._view(salvage).versions(after_ts, ts, start, end, work_dir)
+
+        done = 0
+        try:
+            for version in read(None, through_ts):
+                done += 1
+                yield version
+        except DamagedLogError:
+            deque(read(self.salvage, max(after_ts, self._needed_ts)), maxlen=0)
+            yield from islice(read(LogSalvage(), through_ts), done, None)
+
+    def damage_check(self, work_dir: Path | None = None) -> DamageCheck:
+        """Return what compares the unlisted files with the listed ones."""
+
+        def listed(bounds: Bounds, is_write: bool) -> Iterator[list[bytes]]:
+            reader = PartReader(self._backup_dir, self._keys)
+            return bounds.entries(reader, self._parts(check, bounds, is_write=is_write))
+
+        reader = PartReader(self._backup_dir, self._keys)
+        check = DamageCheck(self.where, reader, listed, self.salvage, work_dir)
+        return check
+
+    def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[Part]:
+        return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
+
+    def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[Part]:
+        check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
+        times = Times(bounds.min_ts, bounds.max_ts)
+        unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
+        holes = [Hole(each.name, each.problem, each.times) for each in unknown]
+        check.pass_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
+        unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
+        recovered = list(check.recovered(unlisted, bounds))
+        return chain(recovered, self._parts(check, bounds, is_write=True))
+
+    def _entries(self, check: DamageCheck, bounds: Bounds) -> Iterator[list[bytes]]:
+        reader = PartReader(self._backup_dir, self._keys)
+        # A long value is logged under its start timestamp, which can be before the time range.
+        min_start_ts = None
+        for part, records in reader.read(self._writes(check, bounds)):
+            oldest = oldest_start(records) if part.is_sst else part.info.min_start_ts
+            min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
+            yield sortable(records, *astuple(bounds), is_write=True)
+        if min_start_ts is not None:
+            older = replace(bounds, min_ts=min(min_start_ts, bounds.min_ts))
+            if self._index.has_guesses:
+                # This loads the metadata of each data file of these times.
+                self.unlisted.between(max(older.min_ts, bounds.min_ts - _DAY), older.max_ts)
+            yield from older.entries(reader, self._parts(check, older, is_write=False))
+
+
+def open_log(storage: Storage, keys: LogKeys = NO_LOG_KEYS) -> LogBackup:
+    """Open the br log backup at the root of `storage`.
+
+    Raise UsageError if there is none or bkctl cannot read its format, DamagedBackupError if it is
+    corrupt, or StorageError.
+    """
+    try:
+        return LogBackup(storage, find_log(storage), keys)
+    except CorruptionError as e:
+        raise DamagedBackupError(str(e)) from None
+
+
+def find_log(storage: Storage) -> BackupDir:
+    """Return the directory at the root of `storage`; raise UsageError if it has no backupmeta."""
+    if storage.stat(META_NAME) is None:
+        raise UsageError(
+            f"{storage.url}: there is no log backup ({META_NAME} is missing); specify the URL that "
+            "br log start was given"
+        )
+    return RootBackupDir(storage, root_name(storage))
+
+
+def read_log_meta(backup_dir: BackupDir) -> BackupMeta:
+    """Read a log backup's backupmeta; raise UsageError if it is that of another kind of backup."""
+    meta = backup_dir.read_meta()
+    if meta.end_version or not meta.start_version:
+        raise UsageError(
+            f"{backup_dir.where} is not a log backup; specify the URL that br log start was given"
+        )
+    return meta
+
+
+def _encoded(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
+    return encode(start_key), encode(end_key) if end_key else AFTER_ALL_KEYS
+
+
+def _time(ts: int) -> str:
+    return f"{ts} ({format_ts(ts)})"

@@ -1,0 +1,93 @@
+"""Choose the backup chain to which a br log backup is applied, and the time to apply it from."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.repository.catalog.latest import series_key
+from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.storage.base import Storage
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.repository.catalog.summary import BackupSummary
+
+
+def open_base(
+    storage: Storage,
+    log: LogBackup,
+    ts: int,
+    *,
+    store_id: int | None = None,
+    cipher: Cipher | None = None,
+) -> ChainReader:
+    """Open the newest chain of the log's cluster that ends between the log's start and `ts`.
+
+    Raise UsageError if there is none, DamagedBackupError if it is corrupt, or StorageError.
+    """
+    try:
+        catalog = read_catalog(storage)
+        usable = [each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) <= ts]
+        if not usable:
+            # This raises the more specific error if there is no backup at all before `ts`.
+            newest = catalog.resolve(at=ts, store_id=store_id)[-1]
+            log.check_cluster(newest.facts.cluster_id or 0, newest.name)
+            raise UsageError(
+                f"{storage.url}: the log backup needs a transactional backup that ends between "
+                f"the log's start at {format_ts(log.range.start_ts)} and {format_ts(ts)}, but "
+                f"{newest.name} ends at {format_ts(newest.facts.end_ts or 0)}; specify a "
+                "repository with such a backup, or a later time"
+            )
+        # The log makes up for an older base, so one with known damage is the last resort.
+        intact = [e for e in usable if not catalog.chains.problem(e)]
+        chains = Catalog.of(catalog.url, usable).chains
+        chosen = chains.select(ts, store_id=store_id)
+        if catalog.chains.problem(chosen):
+            key = series_key(chosen)
+            chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
+        chain = catalog.chains.chain_of(chosen)
+        passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
+        return ChainReader(load_chain(storage, chain), cipher, passed_over)
+    except CorruptionError as e:
+        raise DamagedBackupError(str(e)) from e
+
+
+def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:
+    """Return the end of the oldest backup that the log continues, or 0 if there is none."""
+    bases = usable_bases(read_catalog(storage), log)
+    ends = (each.facts.end_ts or 0 for each in bases if store_id is None or each.is_of(store_id))
+    return min(ends, default=0)
+
+
+def usable_bases(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
+    """Return the transactional backups of the log's cluster that end after the log's start."""
+    return [
+        backup
+        for backup in catalog.backups
+        if backup.is_whole
+        and backup.facts.mode != "raw"
+        and log.is_of_cluster(backup.facts.cluster_id or 0)
+        and log.range.start_ts <= (backup.facts.end_ts or 0)
+    ]
+
+
+def recovery_point(chain: ChainReader) -> int:
+    """Return the time up to which a chain has every write to its keys, or 0 if that is unknown."""
+    coverage = chain.coverage
+    if not coverage.complete_keys:
+        return chain.end_ts
+    return min(chain.end_ts, coverage.through.least(coverage.complete_keys))
+
+
+def replay_start(chain: ChainReader, log: LogBackup) -> int:
+    """Return the time after which the log's commits must be applied to a chain.
+
+    A backup of a running store may lack commits between its recovery point and its end, so the log
+    supplies these too, as far as it reaches back. Applying a commit twice changes nothing.
+    """
+    return min(chain.end_ts, max(recovery_point(chain), log.range.start_ts))

@@ -1,0 +1,306 @@
+"""Decide whether a read of a br log backup lacks commits, and record what is skipped."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, groupby
+from operator import attrgetter
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.memcomparable import decode, encode
+from bkctl.codec.tso import format_ts
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.pitr.log.compactions import Hole
+from bkctl.pitr.log.file_times import times_of
+from bkctl.pitr.log.metadata import Part
+from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
+from bkctl.pitr.log.sorting import sort_batches
+from bkctl.pitr.log.unlisted import DataFile, UnlistedFile, UnlistedFiles
+from bkctl.pitr.log.versions import OnMissing, sortable
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.read.lost_keys import Loss
+from bkctl.tidb.tablecodec import META, META_END, TABLE, table_of
+
+Entries = Iterable[list[bytes]]
+"""Batches of records, in the form of `bkctl.pitr.log.versions.sortable`."""
+
+_LENGTH_SIZE = 4
+_META_KEYS = KeySet((KeyRange(META, META_END),))
+_UNLISTED = "is not listed in any .meta file, and"
+
+
+class Bounds(Struct, frozen=True):
+    """The timestamps `[min_ts, max_ts]` and the encoded keys `[start, end)` of a read."""
+
+    min_ts: int
+    max_ts: int
+    start: bytes
+    end: bytes
+
+    def of_part(self, part: Part) -> Bounds | None:
+        """Return the overlap with a part, if there is one."""
+        info = part.info
+        end = info.end_key + b"\0" if info.end_key else self.end
+        return self._within(info.min_ts, info.max_ts, info.start_key[:-TS_SIZE], end)
+
+    def of_file(self, file: DataFile) -> Bounds | None:
+        """Return the overlap with a file of which only the name is known, if there is one."""
+        keys = _keys_of_file(file)
+        return self._within(file.min_ts, file.max_ts, encode(keys.start_key), encode(keys.end_key))
+
+    def entries(self, reader: PartReader, parts: Iterable[Part]) -> Iterator[list[bytes]]:
+        """Yield the records of `parts` that are within the bounds."""
+        bounds = self.min_ts, self.max_ts, self.start, self.end
+        for part, records in reader.read(parts):
+            yield sortable(records, *bounds, is_write=part.is_write)
+
+    def _within(self, min_ts: int, max_ts: int, start: bytes, end: bytes) -> Bounds | None:
+        min_ts, max_ts = max(min_ts, self.min_ts), min(max_ts, self.max_ts)
+        start, end = max(start, self.start), min(end, self.end)
+        return Bounds(min_ts, max_ts, start, end) if min_ts <= max_ts and start < end else None
+
+
+class Missing(Struct, frozen=True):
+    """The data file `path` has records from `ts` on that the log's metadata lacks.
+
+    `what` describes the file. `part` has the records, or is None if they cannot be read.
+    """
+
+    path: str
+    ts: int
+    what: str
+    keys: KeyRange
+    part: Part | None = None
+
+
+class DamageCheck:
+    """Finds the damage that affects a read. With `salvage`, it is recorded there, and not raised.
+
+    `listed` returns the records of the write CF, or of the default CF, that the metadata leads to.
+    """
+
+    def __init__(
+        self,
+        where: str,
+        reader: PartReader,
+        listed: Callable[[Bounds, bool], Entries],
+        salvage: LogSalvage | None,
+        work_dir: Path | None,
+    ) -> None:
+        self._where, self._reader, self._listed = where, reader, listed
+        self._salvage, self._work_dir = salvage, work_dir
+
+    def missing(
+        self, files: Iterable[UnlistedFile], bounds: Bounds, *, is_write: bool = True
+    ) -> Iterator[Missing]:
+        """Yield the commits, or else the long values, within `bounds` that only `files` have."""
+        for unlisted in files:
+            file = unlisted.file
+            for part in unlisted.parts:
+                if part.is_write != is_write or (own := bounds.of_part(part)) is None:
+                    continue
+                entries = own.entries(self._reader, [part]), self._listed(own, is_write)
+                if (ts := _first_unmatched(*entries, self._work_dir)) is not None:
+                    what = f"has records from {format_ts(ts)} that no listed file has"
+                    yield Missing(file.path, ts, f"{_UNLISTED} {what}", _keys_of(part), part)
+            if is_write and not unlisted.is_readable and (own := bounds.of_file(file)):
+                what = (
+                    f"may have records from {format_ts(own.min_ts)}, but is encrypted or corrupt, "
+                    "so it cannot be compared with the listed files"
+                )
+                yield Missing(file.path, own.min_ts, f"{_UNLISTED} {what}", _keys_of_file(file))
+
+    def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[Part]:
+        """Yield the parts of `files` that a salvage adds. Without one, raise DamagedLogError."""
+        for each in self.missing(files, bounds):
+            problem = f"the log file {each.path} {each.what}"
+            if self._salvage is None:
+                message = f"{self._where}: a .meta file may be lost: {problem}"
+                raise DamagedLogError(message, each.path, each.what)
+            if each.part is None:
+                self._salvage.add(each.keys, problem)
+            else:
+                self._salvage.add(each.keys, _read_unchecked(each.path))
+                yield each.part
+
+    def pass_metadata(self, errors: Mapping[str, CorruptionError], files: UnlistedFiles) -> None:
+        """Treat corrupt `.meta` files as lost in a salvage. Without one, raise DamagedLogError."""
+        for name, error in errors.items():
+            if self._salvage is None:
+                raise DamagedLogError(str(error))
+            times = times_of(name)
+            if files.between(times.first, times.last):
+                self._salvage.warnings[f"{error}; looking for its data files instead"] = None
+            else:
+                reason = f"{name} is corrupt, and none of its data files was found"
+                self._salvage.add(KeyRange(b"", b""), reason)
+
+    def pass_holes(self, holes: Iterable[Hole], bounds: Bounds, log: LogRange) -> None:
+        """Record the keys of `holes` in a salvage. Without one, raise DamagedLogError."""
+        for hole in holes:
+            for start, end in [(META, META_END)] * hole.has_schemas + [(TABLE, b"u")]:
+                if max(encode(start), bounds.start) >= min(encode(end), bounds.end):
+                    continue
+                if self._salvage is None:
+                    what = hole.describe(log)
+                    raise DamagedLogError(f"{self._where}: {hole.name} {what}", hole.name, what)
+                self._salvage.add(KeyRange(start, end), f"{hole.name} {hole.problem}")
+
+    def intact(self, parts: Iterable[Part]) -> Iterator[Part]:
+        """Yield `parts`. A salvage reads them first, and omits the corrupt ones."""
+        if self._salvage is None:
+            yield from parts
+            return
+        for path, group in groupby(parts, attrgetter("path")):
+            of_file = list(group)
+            is_intact = self._error(of_file) is None
+            for part in of_file:
+                if is_intact or (error := self._error([part])) is None:
+                    yield part
+                elif part.is_write:
+                    self._salvage.add(_keys_of(part), f"the log file {path} {error.what}")
+                else:
+                    self._salvage.warnings[str(error)] = None
+
+    def _error(self, parts: list[Part]) -> DamagedLogError | None:
+        try:
+            deque(self._reader.read(parts), maxlen=0)
+        except DamagedLogError as e:
+            return e
+        return None
+
+    def value_finder(
+        self, files: Callable[[], Iterable[UnlistedFile]], bounds: Bounds
+    ) -> OnMissing | None:
+        """Return `on_missing` for `join_values` in a salvage, which looks in `files`."""
+        if (salvage := self._salvage) is None:
+            return None
+
+        def entries() -> Iterator[list[bytes]]:
+            older = replace(bounds, min_ts=0)
+            parts = (part for each in files() for part in each.parts if not part.is_write)
+            yield from older.entries(self._reader, filter(older.of_part, parts))
+
+        spare = _SpareValues(entries(), self._work_dir)
+
+        def find(raw_key: bytes, start_ts: int) -> bytes | None:
+            value = spare.get(raw_key, start_ts)
+            salvage.has_spare_values |= value is not None
+            reason = (
+                "changes were skipped, because the log has lost their long values"
+                if value is None
+                else "long values were read without a checksum from log files that no .meta lists"
+            )
+            salvage.add(KeyRange(raw_key, raw_key + b"\0"), reason)
+            return value
+
+        return find
+
+
+def _read_unchecked(path: str) -> str:
+    return f"no .meta file lists the log file {path}, so it was read without a checksum"
+
+
+def _keys_of(part: Part) -> KeyRange:
+    first, last = part.info.start_key[:-TS_SIZE], part.info.end_key[:-TS_SIZE]
+    try:
+        return KeyRange(decode(first), decode(last) + b"\0")
+    except CorruptionError:
+        return KeyRange(b"", b"")
+
+
+def _keys_of_file(file: DataFile) -> KeyRange:
+    return KeyRange(META, META_END) if "/schema-meta/" in file.path else KeyRange(TABLE, b"u")
+
+
+def _first_unmatched(unlisted: Entries, listed: Entries, work_dir: Path | None) -> int | None:
+    """Return the least timestamp of a Put, Delete or value that only `unlisted` has, if any.
+
+    Locks and rollbacks change no row, and TiKV does not log them again after a restart.
+    """
+
+    def marked(entries: Entries, mark: bytes) -> Iterator[list[bytes]]:
+        for batch in entries:
+            ends = ((each, _key_size(each) + TS_SIZE) for each in batch)
+            yield [each[:end] + mark for each, end in ends if each[end] in (PUT, DELETE, 0)]
+
+    batches = (batch for batch in marked(unlisted, b"\1") if batch)
+    if (first := next(batches, None)) is None:
+        return None
+    least, known = None, b""
+    for batch in sort_batches(chain([first], batches, marked(listed, b"\0")), work_dir):
+        for entry in batch:
+            if not entry[-1]:
+                known = entry[:-1]
+            elif entry[:-1] != known:
+                ts = int.from_bytes(entry[-TS_SIZE - 1 : -1], "big")
+                least = ts if least is None else min(least, ts)
+    return least
+
+
+def _key_size(entry: bytes) -> int:
+    return int.from_bytes(entry[-_LENGTH_SIZE:], "big")
+
+
+class _SpareValues:
+    """Looks up long values, in key order, among `entries`, which it reads at the first lookup."""
+
+    def __init__(self, entries: Entries, work_dir: Path | None) -> None:
+        self._sorted = chain.from_iterable(sort_batches(entries, work_dir))
+        self._next: bytes | None = b""
+        self._key, self._values = b"", dict[int, bytes]()
+
+    def get(self, raw_key: bytes, start_ts: int) -> bytes | None:
+        """Return the value that the transaction `start_ts` wrote to a key, if it is there."""
+        if (key := encode(raw_key)) != self._key:
+            self._key, self._values, at = key, {}, len(key) + TS_SIZE
+            while (entry := self._next) is not None and entry[: len(key)] <= key:
+                if entry.startswith(key):
+                    ts = int.from_bytes(entry[len(key) : at], "big")
+                    self._values[ts] = entry[at + 1 : -_LENGTH_SIZE]
+                self._next = next(self._sorted, None)
+        return self._values.get(start_ts)
+
+
+class LogSalvage:
+    """The damage that reads have skipped. `warnings` name damage without known keys.
+
+    `has_spare_values` says whether a long value came from a file that no metadata lists.
+    """
+
+    def __init__(self) -> None:
+        self._keys: dict[tuple[str, int | None, bytes], KeyRange] = {}
+        self.warnings: dict[str, None] = {}
+        self.has_spare_values = False
+
+    def add(self, keys: KeyRange, reason: str) -> None:
+        """Record that `keys` may lack changes. Those of one reason and table become one range."""
+        group = reason, table_of(keys.start_key), keys.start_key[:1]
+        old = self._keys.get(group, keys)
+        end = old.end_key and keys.end_key and max(old.end_key, keys.end_key)
+        self._keys[group] = KeyRange(min(old.start_key, keys.start_key), end)
+
+    @property
+    def losses(self) -> list[Loss]:
+        """The keys whose values may be outdated, missing or wrong, in key order."""
+        found = (Loss(keys, group[0]) for group, keys in self._keys.items())
+        return sorted(found, key=lambda each: (each.keys.start_key, each.reason))
+
+    def uncertain(self, selected: KeySet) -> Iterator[UncoveredKeys]:
+        """Yield the `selected` keys that may be wrong. A loss of meta keys concerns them all."""
+        meta = [each for each in self.losses if _META_KEYS.within(each.keys)]
+        losses = [each for each in self.losses if not _META_KEYS.within(each.keys)]
+        if meta:
+            more = f" (and {len(meta) - 1:,} more)" if meta[1:] else ""
+            reason = f"TiDB's schemas or ID counters are uncertain: {meta[0].reason}{more}"
+            losses.insert(0, Loss(KeyRange(b"", b""), reason))
+        for each in losses:
+            for own in selected.within(each.keys).ranges:
+                yield UncoveredKeys(own, 0, each.reason)

@@ -1,0 +1,210 @@
+"""Read the records of a br log backup's parts, and check them against the metadata.
+
+    stored part   the records, compressed and then encrypted
+    record        key length (4, LE) | key | value length (4, LE) | value
+    key           memcomparable(raw key) | ~ts (8, BE)
+
+A part can have hundreds of megabytes, so it is read in chunks, and is known to be intact only after
+its last chunk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import groupby
+from typing import IO, cast
+
+import zstandard
+
+from bkctl.codec.cipher import Cipher
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.pitr.log.keys import LogKeys
+from bkctl.pitr.log.metadata import Part
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.storage.base import NotFoundError, map_concurrently
+
+Records = list[tuple[bytes, bytes]]
+"""Keys, encoded and with their timestamps, and their values."""
+
+_ReadAt = Callable[[int, int], bytes]
+
+_CHUNK = 1 << 20
+_PREFETCH_BYTES, _PREFETCH_PARTS = 8 << 20, 256
+_UNCOMPRESSED, _ZSTD = 0, 3
+_LEAST_KEY = 17
+_LENGTH = struct.Struct("<I")
+
+
+class DamagedLogError(DamagedBackupError):
+    """The data file `path` of a log backup is missing or corrupt; `what` says how."""
+
+    def __init__(self, message: str, path: str = "", what: str = "") -> None:
+        super().__init__(message)
+        self.path, self.what = path, what
+
+
+class PartReader:
+    """Reads parts. Methods raise DamagedLogError, or UsageError for a missing or wrong key."""
+
+    def __init__(self, backup_dir: BackupDir, keys: LogKeys) -> None:
+        self._backup_dir, self._keys = backup_dir, keys
+        self._zstd = zstandard.ZstdDecompressor()
+
+    def read(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+        """Yield the records of `parts` in batches. Trust them only after the iterator ends."""
+        for is_sst, of_kind in groupby(parts, lambda part: part.is_sst):
+            yield from (self._read_ssts if is_sst else self._read_logs)(of_kind)
+
+    def _read_ssts(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+        from bkctl.pitr.log.sst_records import sst_records
+
+        for part in parts:
+            with self._naming(part), self._backup_dir.open_file(part.path) as file:
+                for records in sst_records(part, file):
+                    yield part, records
+
+    def _read_logs(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+        for batch in _batches(parts):
+            files = [list(each) for _, each in groupby(batch, lambda part: part.path)]
+            fetched = map_concurrently(self._fetch, files) if files[1:] else map(self._fetch, files)
+            for of_file, contents in zip(files, fetched, strict=True):
+                for part, stored in zip(of_file, contents, strict=True):
+                    with self._naming(part), self._open(part, stored) as read_at:
+                        for records in self._decode(part, read_at):
+                            yield part, records
+
+    def check_stored(self, part: Part) -> None:
+        """Check the SHA-256 of an encrypted part's stored bytes, which needs no key."""
+        with self._naming(part), self._open(part, None) as read_at:
+            _check_stored(part, read_at)
+
+    def _fetch(self, parts: list[Part]) -> list[bytes | None]:
+        """Return the stored bytes of the small ones among the parts of one file."""
+        with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
+            return [
+                file.read_at(part.info.range_offset, part.stored_size)
+                if part.stored_size <= _CHUNK
+                else None
+                for part in parts
+            ]
+
+    @contextlib.contextmanager
+    def _open(self, part: Part, stored: bytes | None) -> Iterator[_ReadAt]:
+        if stored is not None:
+            yield lambda at, size: stored[at : at + size]
+            return
+        with self._backup_dir.open_file(part.path) as file:
+            yield lambda at, size: file.read_at(part.info.range_offset + at, size)
+
+    def _decode(self, part: Part, read_at: _ReadAt) -> Iterator[Records]:
+        info, where = part.info, self._backup_dir.where
+        if info.compression_type not in (_UNCOMPRESSED, _ZSTD):
+            name = {1: "LZ4", 2: "Snappy"}.get(info.compression_type, info.compression_type)
+            raise UsageError(
+                f"{where}: {part.path} has the compression type {name}; bkctl supports zstd and "
+                "no compression, so use br restore point"
+            )
+        cipher = self._keys.cipher(info.encryption, where)
+        stored = _Stored(part, read_at, cipher)
+        read: Callable[[int], bytes] = stored.read
+        if info.compression_type == _ZSTD:
+            source = cast("IO[bytes]", stored)
+            read = self._zstd.stream_reader(source, _CHUNK, True, closefd=False).read
+        try:
+            yield from _checked_records(part, read)
+        except (CorruptionError, zstandard.ZstdError) as e:
+            if cipher is None or not info.encryption.checksum:
+                raise CorruptionError(str(e)) from None
+            _check_stored(part, read_at)
+            if info.encryption.HasField("master_key_based"):
+                raise CorruptionError(str(e)) from None
+            raise UsageError(
+                f"{where}: the key does not decrypt {part.path} (the file itself is intact); "
+                "check --log.crypter.key or --log.crypter.key-file"
+            ) from None
+
+    @contextlib.contextmanager
+    def _naming(self, part: Part) -> Iterator[None]:
+        try:
+            yield
+        except (NotFoundError, CorruptionError) as e:
+            place = "" if part.is_sst else f" in the part at byte {part.info.range_offset}"
+            what = f"is corrupt{place}: {str(e).removeprefix(f'{part.path}: ')}"
+            what = "is missing" if isinstance(e, NotFoundError) else what
+            message = f"{self._backup_dir.where}: the log file {part.path} {what}"
+            raise DamagedLogError(message, part.path, what) from None
+
+
+class _Stored:
+    """A stream of a part's decrypted bytes."""
+
+    def __init__(self, part: Part, read_at: _ReadAt, cipher: Cipher | None) -> None:
+        self._read_at, self._at, self._size = read_at, 0, part.stored_size
+        self._context = None if cipher is None else cipher.at(part.info.encryption.iv, 0)
+
+    def read(self, size: int) -> bytes:
+        size = min(size, self._size - self._at)
+        data = self._read_at(self._at, size) if size else b""
+        if len(data) < size:
+            raise CorruptionError("the file is truncated")
+        self._at += size
+        return data if self._context is None else self._context.update(data)
+
+
+def _check_stored(part: Part, read_at: _ReadAt) -> None:
+    digest = hashlib.sha256()
+    for chunk in iter(partial(_Stored(part, read_at, None).read, _CHUNK), b""):
+        digest.update(chunk)
+    if digest.digest() != part.info.encryption.checksum:
+        raise CorruptionError("the SHA-256 of the encrypted bytes does not match the metadata")
+
+
+def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
+    batch: list[Part] = []
+    size = 0
+    for part in parts:
+        batch.append(part)
+        size += part.stored_size
+        if size >= _PREFETCH_BYTES or len(batch) == _PREFETCH_PARTS:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _checked_records(part: Part, read: Callable[[int], bytes]) -> Iterator[Records]:
+    info, digest = part.info, hashlib.sha256()
+    rest, size, count = b"", 0, 0
+    # Growing the chunk with an unfinished record keeps the copying linear.
+    while size <= info.length and (chunk := read(max(_CHUNK, len(rest)))):
+        digest.update(chunk)
+        size += len(chunk)
+        records, rest = split_records(rest + chunk)
+        count += len(records)
+        yield records
+    if size != info.length:
+        raise CorruptionError(f"its records do not have the recorded size of {info.length} bytes")
+    if digest.digest() != info.sha256:
+        raise CorruptionError("its SHA-256 does not match the metadata")
+    if rest or count != info.number_of_entries:
+        raise CorruptionError(f"it has {count} whole records, not {info.number_of_entries}")
+
+
+def split_records(data: bytes) -> tuple[Records, bytes]:
+    """Return the whole records at the start of `data`, and the bytes after them."""
+    records: Records = []
+    length_at, at, size = _LENGTH.unpack_from, 0, len(data)
+    while at + 4 <= size:
+        key_size = length_at(data, at)[0]
+        if key_size < _LEAST_KEY:
+            raise CorruptionError("a record's key is too short")
+        value_at = at + key_size + 8
+        if value_at > size or (end := value_at + length_at(data, value_at - 4)[0]) > size:
+            break
+        records.append((data[at + 4 : value_at - 4], data[value_at:end]))
+        at = end
+    return records, data[at:]

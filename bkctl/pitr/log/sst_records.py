@@ -1,0 +1,45 @@
+"""Read the records of an SST file that a log compaction wrote.
+
+Its keys are those of the log, with a `z` in front. Its values are the same.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import DATA_PREFIX
+from bkctl.pitr.log.metadata import Part
+from bkctl.sst.read.reader import SstReader
+from bkctl.storage.base import RandomReader
+
+_CHUNK = 1 << 20
+_LEAST_KEY = 18
+
+
+def sst_records(part: Part, file: RandomReader) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the records of `part.keys`, or else all, in batches; raise CorruptionError if corrupt.
+
+    Each block has a checksum. The file's SHA-256 is checked only if all records are wanted.
+    """
+    if file.size != part.file_size:
+        raise CorruptionError(f"it has {file.size} bytes, not {part.file_size}")
+    if part.keys is None:
+        digest = hashlib.sha256()
+        for at in range(0, file.size, _CHUNK):
+            digest.update(file.read_at(at, _CHUNK))
+        if digest.digest() != part.info.sha256:
+            raise CorruptionError("its SHA-256 does not match the metadata")
+    start, end = (DATA_PREFIX + key for key in part.keys or (b"", b"\xff"))
+    batch, size = [], 0
+    for key, value in SstReader(file, part.path).entries(start if part.keys else None):
+        if len(key) < _LEAST_KEY or not key.startswith(DATA_PREFIX):
+            raise CorruptionError(f"the key {key.hex().upper()} is not a data key of TiKV")
+        if key >= end:
+            break
+        batch.append((key[1:], value))
+        if (size := size + len(key) + len(value)) >= _CHUNK:
+            yield batch
+            batch, size = [], 0
+    yield batch

@@ -1,0 +1,368 @@
+"""Turn a log's changes up to a point in time into a temporary incremental backup.
+
+    repository:   full  <-  incremental  <-  log-TS     the last one is in a temporary directory
+
+It has the newest version of each key that the command needs. Commands read it with its base
+backups, like any other chain, through `StorageSpec.overlay`. Its report lists the keys that it
+covers, so keys that were not requested, or that the log does not have, are never read from the base
+backup as if they were current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from enum import Enum
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.replay.gaps import Base, Gap, GapFinder
+from bkctl.pitr.replay.schemas import schema_messages, schemas_after
+from bkctl.pitr.replay.sst_files import BackupFiles
+from bkctl.pitr.replay.temporary_backup import finalize_temporary
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.pitr.replay.witnesses import Witness
+from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
+from bkctl.repository.backupmeta.key_set import (
+    ALL_KEYS,
+    CoveredKeys,
+    KeyRange,
+    KeySet,
+    UncoveredKeys,
+)
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.backupmeta.names import LATEST
+from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
+from bkctl.repository.read.table_key_ranges import keys_of_tables
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.storage.base import Storage
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.datadir.store_ident import API_V2
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.named_keys import NamedKeys
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import META, META_END, TABLE, table_prefix
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+META_KEYS = KeySet((KeyRange(META, META_END),))
+# A log backup task observes only TiDB's keys.
+LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
+NAME_PREFIX = "log-"
+
+
+class Indexes(Enum):
+    """What a command does with the indexes of the selected tables."""
+
+    READ = "read"
+    IGNORE = "ignore"
+    REBUILD = "rebuild"
+    """It rebuilds those that the log does not have, which are presented as empty."""
+
+
+class ReplayRequest(Struct, frozen=True):
+    """Selects a base backup, a point in time and the keys to replay.
+
+    - `name`: the base backup; by default, the newest one that ends at or before `at`.
+    - `at`: the TSO to replay to; by default, the log's checkpoint.
+    - `select`: returns the keys that the command reads, given the tables at that time.
+    - `check`: called regularly, and raises to stop the work.
+    """
+
+    storage: StorageSpec
+    name: str | None
+    at: int | None
+    store_id: int | None
+    cipher: Cipher | None
+    select: Callable[[Sequence[TableInfo]], KeySet]
+    indexes: Indexes = Indexes.READ
+    work_dir: Path | None = None
+    check: Callable[[], None] = lambda: None
+
+
+class Replay(Struct, frozen=True):
+    """The backup `name` in `storage`, which has the selected keys at the selected time.
+
+    - `gaps`: the selected keys that it does not cover, apart from gaps of the base backup.
+    - `empty_indexes`: the table and index IDs of the indexes that must be rebuilt.
+    - `passed_over`, `warnings`: as in `ChainReader`.
+    """
+
+    storage: StorageSpec
+    name: str
+    gaps: tuple[Gap, ...] = ()
+    empty_indexes: frozenset[tuple[int, int]] = frozenset()
+    passed_over: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def select_keys(
+    wanted: TableFilter | None,
+    window: Callable[[NamedKeys], tuple[bytes, bytes]] = lambda names: (b"", b""),
+) -> Callable[[Sequence[TableInfo]], KeySet]:
+    """Return a `select` function for the keys of the `wanted` tables within a key range.
+
+    `window` returns that range, whose bounds may be written with table names.
+    """
+
+    def select(tables: Sequence[TableInfo]) -> KeySet:
+        keys = KeySet.of([KeyRange(*window(NamedKeys(tables)))])
+        return keys if wanted is None else keys & keys_of_tables(tables, wanted)
+
+    return select
+
+
+@contextmanager
+def replaying(
+    request: ReplayRequest, log: LogBackup, cluster: Witness | None = None
+) -> Iterator[Replay]:
+    """Write the temporary backup, which exists until the `with` block ends.
+
+    `cluster` is the log's running cluster, which helps to find gaps.
+
+    Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
+    a backup or the log is corrupt.
+    """
+    at = log.range.end_ts if request.at is None else request.at
+    log.check_covers(at, at)
+    with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
+        with open_storage(request.storage) as storage:
+            base = open_chain(
+                storage,
+                request.name,
+                at if request.name in (None, LATEST) else None,
+                store_id=request.store_id,
+                cipher=request.cipher,
+            )
+            window = LogWindow(
+                log.needed_through(at), check_base(base, log, at), at, request.work_dir
+            )
+            folder = temporary / f"{NAME_PREFIX}{at}"
+            if folder.name in storage.list_folders():
+                raise UsageError(
+                    f"{storage.url}: cannot apply the log, because the repository has a directory "
+                    f"{folder.name}, and that name is needed for the log's changes; rename it"
+                )
+            try:
+                with closing(ChainValues(storage, base)) as values:
+                    replayer = _Replayer(request, storage, base, values, window, cluster)
+                    replay = replayer.write(folder)
+            except DamagedBackupError:
+                raise
+            except CorruptionError as e:
+                raise DamagedBackupError(str(e)) from e
+        yield replay
+
+
+def check_base(base: ChainReader, log: LogBackup, at: int) -> int:
+    """Return the TSO after which the log's changes must be applied to the backup chain `base`."""
+    backup_dir, meta = base.newest
+    log.check_cluster(meta.cluster_id, backup_dir.name)
+    problem = ""
+    # A backup may lack writes between its recovery point and its end. The log has them.
+    since = min([base.end_ts, *(ts for ts, _ in base.coverage.through.parts)])
+    if meta.is_raw_kv or meta.api_version == API_V2:
+        problem = "it contains RawKV or API V2 data, and --log supports only TiDB in API V1"
+    elif base.is_partial:
+        problem = "it is partial; specify another backup by name"
+    elif not base.chain.links[-1].is_of_tables and SCHEMA_KEYS - base.coverage.complete_keys:
+        problem = "it does not cover TiDB's schemas; specify another backup by name"
+    elif base.end_ts > at:
+        problem = f"it ends at {_format_time(base.end_ts)}, which is after {_format_time(at)}"
+    elif since < log.range.start_ts:
+        problem = (
+            f"it has all writes up to {_format_time(since)}, but the log covers only "
+            f"{log.range.describe()}; a backup from within that range is needed"
+        )
+    if problem:
+        raise UsageError(f"{backup_dir.where}: cannot apply the log: {problem}")
+    return since
+
+
+class _Replayer:
+    """Decides which keys the temporary backup covers, and writes it."""
+
+    def __init__(
+        self,
+        request: ReplayRequest,
+        storage: Storage,
+        base: ChainReader,
+        values: ChainValues,
+        log: LogWindow,
+        cluster: Witness | None,
+    ) -> None:
+        self._request, self._base, self._log = request, base, log
+        self._is_of_br = base.chain.links[-1].is_of_tables
+        br_tables = base.tables() if self._is_of_br else []
+        self._schemas = schemas_after(base, br_tables, log)
+        tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
+        self._finder = GapFinder(
+            log, Base(storage, base, values, lambda _: tables, br_tables), cluster
+        )
+        self._in_base = base.coverage.complete_keys
+        self._new = self._finder.new_keys(self._in_base) - self._in_base
+        # Only some system tables are in br's backups, and a user does not expect the others.
+        self._tables = [
+            table
+            for table in tables
+            if not (self._is_of_br and table.database.is_system and self._unknown(table))
+        ]
+        self._warnings = list(base.warnings)
+
+    def _unknown(self, table: TableInfo) -> KeySet:
+        return keys_of_ids(table.physical_ids) - self._in_base - self._new
+
+    def _older_than_base(self, table: TableInfo) -> KeySet:
+        """Return the keys that a table has taken over from one that the base does not have."""
+        if self._is_of_br:
+            return self._unknown(table) - self._base.coverage.scope
+        absent = [id for id in table.physical_ids if not keys_of_ids([id]) & self._in_base]
+        is_in_base = len(absent) < len(table.physical_ids)
+        return keys_of_ids(absent if is_in_base else ()) - self._new
+
+    def write(self, folder: Path) -> Replay:
+        """Create the backup in the new directory `folder`."""
+        request, base = self._request, self._base
+        scope = self._scope()
+        selected = request.select(self._tables) & scope
+        if request.indexes is Indexes.IGNORE:
+            selected -= _index_keys(self._tables)
+        gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
+        rebuilt = [gap for gap in gaps if gap.index and request.indexes is Indexes.REBUILD]
+        gaps = [gap for gap in gaps if not (gap.index and request.indexes is Indexes.REBUILD)]
+        # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
+        settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
+        wanted = (selected | ((META_KEYS | settings) & scope)) - _keys_of(gaps)
+        empty = _keys_of(rebuilt) & wanted
+        in_full = (wanted & self._new) | empty
+        changed = (wanted & self._in_base) - empty
+        with temp_file_errors(folder.parent):
+            folder.mkdir()
+        files = BackupFiles(folder, self._log.end_ts, request.check)
+        for keys in (((changed | in_full) - empty) & LOGGED_KEYS).ranges:
+            files.write(self._log.newest(keys.start_key, keys.end_key))
+        uncertain = changed - base.coverage.through.keys
+        if uncertain & selected:
+            self._warnings.append(
+                f"backup {base.backups[-1]} may be missing writes that the cluster acknowledged, "
+                "and the log has only those after that backup"
+            )
+        parts = (
+            (in_full, 0, self._log.end_ts),
+            (changed - uncertain, self._log.start_ts, self._log.end_ts),
+            (uncertain, self._log.start_ts, 0),
+        )
+        covered = [CoveredKeys(keys, since, to) for own, since, to in parts for keys in own.ranges]
+        uncovered = [UncoveredKeys(keys, 0, gap.reason) for gap in gaps for keys in gap.keys.ranges]
+        if self._is_of_br:
+            others = scope - in_full - changed - _keys_of(gaps)
+            uncovered += (
+                UncoveredKeys(keys, 0, "not in the base backup")
+                for keys in (others & selected).ranges
+            )
+            uncovered += (
+                UncoveredKeys(keys, 0, "not selected") for keys in (others - selected).ranges
+            )
+        with temp_file_errors(folder.parent):
+            self._finalize(folder, files.files, covered, uncovered, selected)
+        return Replay(
+            replace(request.storage, overlay=str(folder)),
+            folder.name,
+            tuple(gaps),
+            frozenset(gap.index for gap in rebuilt if gap.index),
+            base.passed_over,
+            (*self._warnings, *self._finder.warnings),
+        )
+
+    def _scope(self) -> KeySet:
+        if not self._is_of_br:
+            return ALL_KEYS
+        return keys_of_ids(each for table in self._tables for each in table.physical_ids)
+
+    def _gaps(self, selected: KeySet) -> Iterator[Gap]:
+        known = self._in_base | self._new
+        for table in self._tables:
+            if not table.problem:
+                yield from self._finder.rows(table, known, selected)
+        if self._request.indexes is not Indexes.IGNORE:
+            yield from self._finder.indexes()
+        for table in self._tables:
+            if unknown := self._older_than_base(table):
+                yield Gap(
+                    unknown,
+                    f"{describe_tables([scoped_table(table)])} has rows from before the base "
+                    f"backup {self._base.backups[-1]} that are not in that backup",
+                )
+        unlogged = (selected & self._in_base) - LOGGED_KEYS
+        for keys in unlogged.ranges:
+            if next(self._base.pairs(keys.start_key, keys.end_key), None):
+                own = KeySet((keys,))
+                yield Gap(own, f"keys {own} do not belong to TiDB, so the log does not have them")
+
+    def _finalize(
+        self,
+        folder: Path,
+        files: Sequence[BackupFile],
+        covered: Iterable[CoveredKeys],
+        uncovered: Iterable[UncoveredKeys],
+        selected: KeySet,
+    ) -> None:
+        """Write the metadata that links the backup to its base."""
+        base, end_ts, salvage = self._base, self._log.end_ts, self._log.log.salvage
+        report = Report(
+            folder.name,
+            "ok",
+            "txn",
+            base.end_ts,
+            end_ts,
+            covered=tuple(covered),
+            uncovered=tuple(uncovered),
+            complete_through=end_ts,
+            uncertain=() if salvage is None else tuple(salvage.uncertain(selected)),
+        )
+        tables = self._table_notes(folder, base.newest[1], selected)
+        finalize_temporary(folder, base, files, report, tables)
+
+    def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
+        """Return the schemas for backupmeta, which are needed only if there are no meta keys."""
+        collations = base.tables.new_collations if base.tables else ""
+        if not self._is_of_br:
+            return TableNotes(new_collations=collations) if collations else None
+
+        def write(name: str, data: bytes) -> None:
+            (folder / name).write_bytes(data)
+
+        entries = MetaWriter(write).open(SCHEMAS)
+        for message in schema_messages(self._schemas, self._tables, selected):
+            entries.add(message)
+        entries.close()
+        return TableNotes(
+            schemas=tuple(entries.left),
+            schema_objects=tuple(entries.objects),
+            policies=tuple(self._schemas.policies()),
+            new_collations=collations,
+        )
+
+
+def _keys_of(gaps: Iterable[Gap]) -> KeySet:
+    return KeySet.of(keys for gap in gaps for keys in gap.keys.ranges)
+
+
+def _index_keys(tables: Iterable[TableInfo]) -> KeySet:
+    prefixes = (table_prefix(each) for table in tables for each in table.physical_ids)
+    return KeySet.of(KeyRange(prefix + b"_i", prefix + b"_j") for prefix in prefixes)
+
+
+def _format_time(ts: int) -> str:
+    return f"{ts} ({format_ts(ts)})"

@@ -1,0 +1,333 @@
+"""Fill the lost keys of a backup from an older backup, as a temporary incremental backup.
+
+    older backup   |aaaaaaaaaaaaaaaaaaaaaaaa|
+    backup         |bbbbbb....bbbbbb..bbbbbb|    . lost
+    filled-TS      |      aaaa      aa      |    in a temporary directory; these ranges are in full
+
+Commands read the result like any other chain, through `StorageSpec.overlay`. Its report lists the
+filled ranges as `older`. Versions that survive in a lost range, from incremental backups, are kept.
+"""
+
+from __future__ import annotations
+
+import heapq
+import posixpath
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.mvcc.format.write import PUT
+from bkctl.pitr.log.versions import LogVersion
+from bkctl.pitr.replay.older_tables import match_tables, superseded_definitions
+from bkctl.pitr.replay.sst_files import BackupFiles
+from bkctl.pitr.replay.temporary_backup import finalize_temporary
+from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.schema_entries import schema_entries
+from bkctl.repository.backupmeta.key_set import (
+    ALL_KEYS,
+    NO_KEYS,
+    CoveredKeys,
+    KeyRange,
+    KeySet,
+    UncoveredKeys,
+)
+from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.chain_damage import chain_damage, keys_of
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
+from bkctl.repository.read.table_key_ranges import tables_named_in
+from bkctl.storage.base import Storage
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.tablecodec import META, META_END, string_key
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+_META_KEYS = KeySet((KeyRange(META, META_END),))
+NAME_PREFIX = "filled-"
+_T = TypeVar("_T")
+# TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
+# backup. If it took one again, a new table would have the rows of another.
+_NEXT_ID, _SKIPPED_IDS = string_key(b"NextGlobalID"), 100_000_000
+
+
+class FillRequest(Struct, frozen=True):
+    """Selects a backup, as `open_chain` does, and the older backup to fill it from.
+
+    - `older`, `older_name`: that backup's repository and name; by default, the newest that fits.
+    - `select`: returns the keys that the command reads, given the tables.
+    - `skip_damaged`: also fill the keys that the backup's damaged files have lost.
+    - `check`: called regularly, and raises to stop the work.
+    """
+
+    storage: StorageSpec
+    name: str | None
+    at: int | None
+    store_id: int | None
+    cipher: Cipher | None
+    older: StorageSpec
+    older_name: str | None
+    select: Callable[[Sequence[TableInfo]], KeySet]
+    skip_damaged: bool = False
+    work_dir: Path | None = None
+    check: Callable[[], None] = lambda: None
+
+
+class Filled(Struct, frozen=True):
+    """The backup `name` in `storage`, which the command reads instead of the selected one."""
+
+    storage: StorageSpec
+    name: str
+    warnings: tuple[str, ...]
+
+
+@contextmanager
+def filling(request: FillRequest) -> Iterator[Filled]:
+    """Write the temporary backup, which exists until the `with` block ends.
+
+    Raise UsageError if no older backup fits, and DamagedBackupError if a needed file is corrupt.
+    """
+    with PrivateFolder("bkctl-fill-", request.work_dir) as temporary:
+        with ExitStack() as stack:
+            storage = stack.enter_context(open_storage(request.storage))
+            name, at, cipher = request.name, request.at, request.cipher
+            base = open_chain(storage, name, at, store_id=request.store_id, cipher=cipher)
+            if base.newest[1].is_raw_kv:
+                raise UsageError(
+                    f"{base.newest[0].where}: cannot fill a backup of RawKV data; omit --fill-from"
+                )
+            salvage = None
+            if request.skip_damaged:
+                salvage = stack.enter_context(salvaging(base, request.work_dir))
+            older_storage, names = _find_older(request, base, stack)
+            folder = temporary / f"{NAME_PREFIX}{base.end_ts}"
+            if folder.name in storage.list_folders():
+                raise UsageError(
+                    f"{storage.url}: cannot fill the backup, because the repository has a "
+                    f"directory {folder.name}, and that name is needed; rename it"
+                )
+            for name in names:
+                try:
+                    older = _open_older(request, base, older_storage, name)
+                    filled = _Filler(request, base, salvage, older).write(folder)
+                    break
+                except DamagedBackupError:  # A backup of the same chain can share the damage.
+                    if name == names[-1]:
+                        raise
+                    if folder.exists():
+                        shutil.rmtree(folder)
+        yield filled
+
+
+def _find_older(
+    request: FillRequest, base: ChainReader, stack: ExitStack
+) -> tuple[Storage, list[str]]:
+    """Return the repository to fill from, and the names of the backups to try in turn."""
+    storage = stack.enter_context(open_storage(request.older))
+    if request.older_name is not None:
+        return storage, [request.older_name]
+    known = read_catalog(storage).chains.oldest_first
+    if len(known) == 1 and known[0].facts.start_ts:
+        # The URL is that of an incremental backup, whose base backups are next to it.
+        spec, name = _split_url(request.older)
+        return stack.enter_context(open_storage(spec)), [name]
+    return storage, _choose_older(storage, base, is_same=request.older == request.storage)
+
+
+def _open_older(
+    request: FillRequest, base: ChainReader, storage: Storage, name: str
+) -> ChainReader:
+    """Open the backup chain to fill from, and check that it is older and of the same cluster."""
+    older = open_chain(storage, name, cipher=request.cipher)
+    own, (backup_dir, meta) = base.newest[1], older.newest
+    problem = ""
+    if own.cluster_id and meta.cluster_id and meta.cluster_id != own.cluster_id:
+        problem = f"it is of cluster {meta.cluster_id}, but the backup is of {own.cluster_id}"
+    elif meta.is_raw_kv or meta.api_version != own.api_version:
+        problem = "it has RawKV data or another API version"
+    elif older.end_ts > base.end_ts:
+        problem = f"it ends at {format_ts(older.end_ts)}, after {format_ts(base.end_ts)}"
+    if problem:
+        raise UsageError(
+            f"{backup_dir.where}: cannot fill from this backup: {problem}. Specify an older backup "
+            "of the same cluster with --fill-from"
+        )
+    return older
+
+
+def _split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
+    """Return the parent of a storage's directory, and the directory's name."""
+    parent, name = posixpath.split((spec.path or spec.prefix).rstrip("/"))
+    return replace(spec, path=parent) if spec.path else replace(spec, prefix=parent), name
+
+
+def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list[str]:
+    """Return the names of the backups to fill from, newest first; if possible, those with all keys.
+
+    `is_same` means that `storage` is the repository of the backup to fill.
+    """
+    chains, cluster_id = read_catalog(storage).chains, base.newest[1].cluster_id
+    own = base.backups if is_same else ()
+
+    def fits(backup: BackupSummary) -> bool:
+        facts = backup.facts
+        return (
+            facts.mode == "txn"
+            and (facts.end_ts or 0) <= base.end_ts
+            and (not cluster_id or facts.cluster_id in (None, cluster_id))
+            and backup.name not in own[-1:]
+            and not chains.is_orphan(backup)
+        )
+
+    scope = base.chain.summary(base.chain.backups[-1]).facts.scope
+
+    def is_entire(backup: BackupSummary) -> bool:
+        facts = backup.facts
+        has_keys = facts.scope.is_unlimited or facts.scope == scope
+        return fits(backup) and has_keys and not facts.is_lacking
+
+    if found := chains.newest_first(is_entire) or chains.newest_first(fits):
+        return [each.name for each in found]
+    raise UsageError(
+        f"--fill-from {storage.url}: it has no other complete backup of cluster {cluster_id} that "
+        f"ends at or before {format_ts(base.end_ts)}; specify another repository"
+    )
+
+
+class _Filler:
+    """Decides which keys are filled, and writes the temporary backup."""
+
+    def __init__(
+        self,
+        request: FillRequest,
+        base: ChainReader,
+        salvage: ChainSalvage | None,
+        older: ChainReader,
+    ) -> None:
+        self._request, self._base, self._salvage, self._older = request, base, salvage, older
+        self._in_older = older.coverage.complete_keys - keys_of(older.uncertain(ALL_KEYS))
+        self._surviving = base
+        self._omitted = NO_KEYS
+
+    def write(self, folder: Path) -> Filled:
+        """Create the backup in the new directory `folder`, unless there is nothing to fill."""
+        request, base, older = self._request, self._base, self._older
+        meta_holes = self._holes(_META_KEYS)
+        tables = self._tables(meta_holes & self._in_older)
+        holes = meta_holes | self._holes(request.select(tables))
+        match = match_tables(tables, older.tables() if tables and holes else (), holes)
+        self._omitted |= match.dropped
+        filled = (holes & self._in_older) - match.refused
+        warnings = [*base.all_warnings, *match.reasons]
+        if (holes - match.refused - self._in_older) & older.coverage.scope:
+            warnings.append(f"backup {older.backups[-1]} does not have all of the lost keys")
+        if not filled:
+            return Filled(request.storage, base.backups[-1], tuple(warnings))
+        with temp_file_errors(folder.parent):
+            folder.mkdir()
+        files = BackupFiles(folder, base.end_ts, request.check)
+        for keys in filled.ranges:
+            files.write(self._versions(keys))
+        reason = (
+            f"filled from backup {older.backups[-1]}, as of {older.end_ts} "
+            f"({format_ts(older.end_ts)})"
+        )
+        kept = base.coverage.complete_keys - filled
+        covered = [CoveredKeys(keys, base.end_ts, base.end_ts) for keys in kept.ranges]
+        covered += (CoveredKeys(keys, 0, older.end_ts) for keys in filled.ranges)
+        report = Report(
+            folder.name,
+            "ok",
+            "txn",
+            base.end_ts,
+            base.end_ts,
+            covered=tuple(covered),
+            complete_through=older.end_ts,
+            older=tuple(UncoveredKeys(keys, 0, reason) for keys in filled.ranges),
+        )
+        with temp_file_errors(folder.parent):
+            finalize_temporary(folder, base, files.files, report, self._table_notes(folder))
+        return Filled(replace(request.storage, overlay=str(folder)), folder.name, tuple(warnings))
+
+    def _holes(self, wanted: KeySet) -> KeySet:
+        """Return the `wanted` keys that the backup should have, but does not."""
+        chain, unreadable = self._base.chain, []
+        if self._salvage is not None:
+            unreadable = self._salvage.examine(wanted)
+            self._surviving = self._salvage.reader()
+        damage = chain_damage(chain, unreadable)
+        has_filter = bool(chain.summary(chain.backups[-1]).facts.tables)
+        return (keys_of(damage.lost) if has_filter else damage.missing) & wanted
+
+    def _tables(self, filled: KeySet) -> list[TableInfo]:
+        """Return the tables that the backup has once the meta keys `filled` are filled."""
+
+        def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+            ranges = filled.within(KeyRange(start, end)).ranges
+            added = ((v.key, v.value or b"") for keys in ranges for v in self._versions(keys))
+            return _first_of_each(self._surviving.pairs(start, end), added)
+
+        schemas = SchemaReader(records)
+        if not schemas.databases:
+            return list(tables_named_in(self._base.newest[0]))
+        self._omitted = superseded_definitions(schemas, filled)
+        return [each for each in SchemaReader(records).all_tables(keep_unreadable=True) if each.id]
+
+    def _versions(self, keys: KeyRange) -> Iterator[LogVersion]:
+        """Yield the keys of a filled range: those that survive, and the older backup's others."""
+        end_ts = self._base.end_ts
+        own = ((key, (value, end_ts)) for key, value in self._surviving.versions_after(-1, keys))
+        older = (
+            (each.key, (_raised(each.key, each.value), each.commit_ts))
+            for part in (KeySet((keys,)) - self._omitted).ranges
+            for batch in self._older.batches(part.start_key, part.end_key)
+            for each in batch.versions()
+        )
+        for key, (value, ts) in _first_of_each(own, older):
+            if value is not None:
+                yield LogVersion(key, ts, ts, PUT, value)
+
+    def _table_notes(self, folder: Path) -> TableNotes | None:
+        """Copy the schemas in backupmeta, which readers take from the last backup of a chain."""
+        backup_dir, meta = self._base.newest
+        if meta.tables is None:
+            return None
+
+        def write(name: str, data: bytes) -> None:
+            (folder / name).write_bytes(data)
+
+        entries = MetaWriter(write).open(SCHEMAS)
+        for entry in schema_entries(backup_dir):
+            entries.add(entry.encoded)
+        entries.close()
+        return TableNotes(
+            schemas=tuple(entries.left),
+            schema_objects=tuple(entries.objects),
+            policies=meta.tables.policies,
+            new_collations=meta.tables.new_collations,
+        )
+
+
+def _raised(key: bytes, value: bytes | None) -> bytes | None:
+    """Return an older value, raised if it is TiDB's counter of IDs."""
+    if key == _NEXT_ID and value is not None and value.isdigit():
+        return b"%d" % (int(value) + _SKIPPED_IDS)
+    return value
+
+
+def _first_of_each(*sources: Iterable[tuple[bytes, _T]]) -> Iterator[tuple[bytes, _T]]:
+    """Merge sorted pairs; of those with the same key, keep the one from the first source."""
+    merged = heapq.merge(*sources, key=lambda pair: pair[0])
+    return (next(same) for _, same in groupby(merged, lambda pair: pair[0]))

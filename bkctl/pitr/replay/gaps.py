@@ -1,0 +1,549 @@
+"""Find the keys for which a base backup and a log together do not have all data.
+
+A log has only transactional writes. It lacks the SST files that ADD INDEX, imports and restores
+ingest, and the keys that its task's filter excludes. It has all data of a table only if the table
+was created after the base backup. The evidence for missing rows comes from these modules:
+
+    this one      records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
+    task_scope    the task's filter
+    row_audit     index entries, ID counters, statistics, and deletes of unknown rows
+    witnesses     a later backup, and the running cluster
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.tso import compose, format_ts
+from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.schemas import base_records, finished_jobs
+from bkctl.pitr.replay.row_audit import RowAuditor, Subject, Verdict
+from bkctl.pitr.replay.table_events import Shape, TableEvents, Tables, decode_json
+from bkctl.pitr.replay.task_scope import TaskScope
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.pitr.replay.witnesses import Witness, later_backup
+from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION, DdlJob
+from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
+from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, string_key
+
+_T = TypeVar("_T")
+_NEXT_ID = string_key(b"NextGlobalID")
+_INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
+# TiDB's ReorgType of a backfill that writes all index entries in transactions.
+_TRANSACTIONAL = frozenset({1, 3})
+_BY_BR = "/*from(br)*/"
+# A load often shows only in later writes, such as the accident after the selected time.
+_LOOK_AHEAD = compose(24 * 3_600_000, 0)
+
+
+class Gap(Struct, frozen=True):
+    """Keys that are not known at the selected time, and why.
+
+    If they are the entries of an index, `index` has the IDs of its table and of the index.
+    """
+
+    keys: KeySet
+    reason: str
+    index: tuple[int, int] | None = None
+
+
+class Load(Struct, frozen=True):
+    """Rows were ingested at about `ts`. If it `overwrites`, the table need not have been empty."""
+
+    ts: int
+    evidence: str
+    loader: str = ""
+    overwrites: bool = False
+
+    @classmethod
+    def by(cls, loader: str, ts: int, *, overwrites: bool = False) -> Load:
+        """Return the load that the statement or command `loader` has recorded."""
+        return cls(ts, f"{loader} loaded it after the base backup", loader, overwrites)
+
+
+class Base(Struct, frozen=True, dict=True):
+    """The backup chain that a log continues, and its repository.
+
+    `tables` returns the tables at a time after it. `br_tables` are its own if br took it.
+    """
+
+    storage: Storage
+    chain: ChainReader
+    values: ChainValues
+    tables: Tables
+    br_tables: Sequence[TableInfo] = ()
+
+    def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the chain's meta keys in `[start, end)`."""
+        return self._records(start, end)
+
+    @cached_property
+    def _records(self) -> Records:
+        return base_records(self.chain)
+
+
+class _Name(Struct, frozen=True):
+    text: str = msgspec.field(name="O")
+
+
+class _Index(Struct, frozen=True):
+    id: int
+    idx_name: _Name
+    state: int = 0
+    backfill_state: int = 0
+    is_primary: bool = False
+    vector_index: object = None
+
+
+class _Partition(Struct, frozen=True):
+    id: int
+
+
+class _Partitions(Struct, frozen=True):
+    adding_definitions: list[_Partition] | None = None
+
+
+class _Progress(Struct, frozen=True):
+    """The fields of a TableInfo that show unfinished DDL."""
+
+    index_info: list[_Index] | None = None
+    max_idx_id: int = 0
+    is_common_handle: bool = False
+    partition: _Partitions | None = None
+
+
+class _Backfill(Struct, frozen=True):
+    reorg_tp: int = 0
+
+
+class _Steps(Struct, frozen=True):
+    sub_jobs: list[_Backfill] | None = None
+
+
+class _JobDetails(Struct, frozen=True):
+    """The fields of a DDL job that show whether it ingested files."""
+
+    query: str = ""
+    seq_num: int = 0
+    reorg_meta: _Backfill | None = None
+    multi_schema_info: _Steps | None = None
+
+    @property
+    def is_transactional(self) -> bool:
+        steps = (self.multi_schema_info or _Steps()).sub_jobs or ()
+        kinds = {each.reorg_tp for each in (self.reorg_meta or _Backfill(), *steps)} - {0}
+        return bool(kinds) and kinds <= _TRANSACTIONAL
+
+
+class _Job(Struct, frozen=True):
+    end_ts: int
+    job: DdlJob
+    details: _JobDetails
+
+
+class GapFinder:
+    """Examines what happened between a base backup and the selected time, at which `log` ends.
+
+    `cluster` is the running cluster of the log. `warnings` names evidence that was unreadable.
+    """
+
+    def __init__(self, log: LogWindow, base: Base, cluster: Witness | None = None) -> None:
+        self._log, self._base, self._br_tables = log, base, base.br_tables
+        self._cluster = cluster
+        self.warnings: list[str] = []
+        self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
+
+    @cached_property
+    def _tables(self) -> list[TableInfo]:
+        return [table for table in self._base.tables(ALL_TABLES) if not table.problem]
+
+    @cached_property
+    def _jobs(self) -> list[_Job]:
+        """The DDL jobs that finished after the base backup, oldest first.
+
+        Jobs after the selected time count too, because a job takes effect before it finishes.
+        """
+        log, work_dir = self._log.log, self._log.work_dir
+        return [
+            _Job(each.commit_ts, each.job, decode_json(each.stored, _JobDetails, log.where))
+            for each in finished_jobs(log, self._log.start_ts, log.range.end_ts, work_dir)
+        ]
+
+    def new_keys(self, in_base: KeySet) -> KeySet:
+        """Return the keys of the tables and partitions that were empty at the base backup."""
+        jobs = [each.job for each in self._jobs]
+        ids = {each for table in self._tables for each in table.physical_ids}
+        counter = next(self._log.versions(_NEXT_ID, _NEXT_ID + b"\0"), None)
+        last_id = (counter and counter.value) or b""
+        allocated = {each for each in ids if last_id.isdigit() and each >= int(last_id)}
+        # The counter's first change may have allocated several IDs, and has only the last of them.
+        created = {each for job in jobs if job.creates_tables for each in job.resulting_ids}
+        added = {
+            partition.id
+            for table in self._tables
+            if self._br_tables and in_base & keys_of_ids([table.id])
+            for partition in table.partitions
+        }
+        added -= {job.table_id for job in jobs if job.type == EXCHANGE_PARTITION}
+        added -= {each for table in self._br_tables for each in table.physical_ids}
+        begun_before = {
+            each
+            for job in jobs
+            if job.backfills_rows and job.start_ts <= self._log.start_ts
+            for each in job.resulting_ids
+        } | {
+            partition.id
+            for table in self._br_tables
+            for partition in (_progress(table).partition or _Partitions()).adding_definitions or ()
+        }
+        return keys_of_ids(allocated | ((ids & (created | added)) - begun_before))
+
+    def indexes(self) -> Iterator[Gap]:
+        """Yield the indexes that have entries in neither the base backup nor the log."""
+        ingested, unsaved = self._ingested_indexes(), self._indexes_unfinished_at_base()
+        is_filtered = self._looking_ahead(lambda: self._scope.is_filtered)
+        for table in self._tables:
+            progress = _progress(table)
+            for index in progress.index_info or ():
+                is_stored = not (
+                    (index.is_primary and progress.is_common_handle) or index.vector_index
+                )
+                parts = [TablePart(each, index.id) for each in table.physical_ids]
+                is_inferred = False
+                if index.backfill_state and index.state != PUBLIC:
+                    why = "was being added at that time"
+                elif not ingested.isdisjoint(parts):
+                    why = "was ingested by ADD INDEX after the base backup"
+                elif not unsaved.isdisjoint(parts):
+                    why = "was being added during the base backup"
+                elif is_stored and is_filtered and self._has_writes(table):
+                    why = "is not observed by a log backup task with a --filter"
+                    is_inferred = True
+                else:
+                    continue
+                gap = Gap(
+                    KeySet.of(KeyRange(part.prefix, part.end) for part in parts),
+                    f"index `{index.idx_name.text}` of {_describe(table)} {why}, so the log does "
+                    "not have all of its entries",
+                    (table.id, index.id),
+                )
+                yield from self._unless_salvaged(gap) if is_inferred else [gap]
+
+    def _has_writes(self, table: TableInfo) -> bool:
+        log, parts = self._log, map(TablePart, table.physical_ids)
+        return any(log.log.has_keys(log.start_ts, log.end_ts, p.prefix, p.end) for p in parts)
+
+    def _ingested_indexes(self) -> set[TablePart]:
+        """Return the indexes whose definition shows a backfill that may have ingested files.
+
+        TiDB changes `backfill_state` after it has ingested the files, so the log has that change
+        even if the backfill began before the base backup.
+        """
+        found: set[TablePart] = set()
+        for version in self._log.versions(SCHEMAS, SCHEMAS_END):
+            if version.value is None or not _INDEX_BEING_FILLED.search(version.value):
+                continue
+            indexes = decode_json(version.value, _Progress, self._log.log.where).index_info or ()
+            filled = [index.id for index in indexes if index.backfill_state]
+            head = read_head(version.value, b"TableInfo")
+            if not self._was_transactional(head.id, version.commit_ts):
+                ids = (head.id, *(each.id for each in head.partitions))
+                found |= {TablePart(each, index) for each in ids for index in filled}
+        return found
+
+    def _was_transactional(self, table_id: int, ts: int) -> bool:
+        """Return whether the job that changed a table at `ts` is known not to have ingested."""
+        later = (each for each in self._index_jobs.get(table_id, ()) if each.end_ts >= ts)
+        return next((each.details.is_transactional for each in later), False)
+
+    @cached_property
+    def _index_jobs(self) -> Mapping[int, list[_Job]]:
+        found: dict[int, list[_Job]] = {}
+        for each in self._jobs:
+            if each.job.backfills_indexes:
+                found.setdefault(each.job.table_id, []).append(each)
+        return found
+
+    def _indexes_unfinished_at_base(self) -> set[TablePart]:
+        """Return the indexes that had an ID at br's backup, but that br skipped as not public."""
+        found: set[TablePart] = set()
+        for table in self._br_tables:
+            skipped = self._index_ids - {index.id for index in table.indexes}
+            last_id = _progress(table).max_idx_id
+            found |= {
+                TablePart(each, index)
+                for index in skipped
+                if index <= last_id
+                for each in table.physical_ids
+            }
+        return found
+
+    @cached_property
+    def _index_ids(self) -> set[int]:
+        return {index.id for table in self._tables for index in table.indexes}
+
+    def excluded(self, physical_id: int) -> str:
+        """Return what the log alone shows about a filter that excludes a table, or ""."""
+        return self._looking_ahead(lambda: self._scope.excludes(physical_id))
+
+    def unobserved(self, physical_id: int) -> str:
+        """Return why the task's filter may have kept a table's writes out of the log, or ""."""
+        return self._looking_ahead(lambda: self._unobserved(physical_id))
+
+    def _unobserved(self, physical_id: int) -> str:
+        if self._scope.is_complete:
+            return ""
+        owner = self._events.owner(physical_id)
+        if owner is not None and not any(shape.row_ids for _, shape in self._events.shapes(owner)):
+            return ""  # a view or a sequence
+        part, log = TablePart(physical_id), self._ahead
+        reason = self._scope.excludes(physical_id)
+        if reason or log.log.has_keys(log.start_ts, log.end_ts, part.prefix, part.end):
+            return reason
+        rows = KeySet.of([KeyRange(part.prefix, part.end)])
+        found = () if self._scope.is_filtered else self._witnessed(rows, ALL_KEYS)
+        return next((f"{each.evidence}, and the log has no write to it" for each in found), "")
+
+    def loads(self, physical_id: int) -> list[Load]:
+        """Return the imports and restores that the log records for a table or partition."""
+        found = self._looking_ahead(lambda: self._loads.get(physical_id, []))
+        return [each for each in found if each.ts <= self._log.end_ts]
+
+    def is_overwritten(self, physical_id: int) -> bool:
+        """Return whether a record or a witness shows that known rows may have been replaced."""
+        part = TablePart(physical_id)
+        rows = KeySet.of([KeyRange(part.prefix, part.end)])
+        return any(each.overwrites for each in self.loads(physical_id)) or self._looking_ahead(
+            lambda: any(each.ts <= self._log.end_ts for each in self._witnessed(rows, ALL_KEYS))
+        )
+
+    def audited_with(self, physical_id: int) -> tuple[int, ...]:
+        """Return the IDs that share a verdict with this one: the partitions of its table."""
+        return self._looking_ahead(lambda: self._subject(physical_id, MAX_TS).ids)
+
+    def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> Verdict:
+        """Return what all evidence says about ingested rows in a table or partition.
+
+        `known` are the keys that the base has or that are newer, and `wanted` those that matter.
+        """
+        return self._looking_ahead(lambda: self._verdict(physical_id, known, wanted))
+
+    def _verdict(self, physical_id: int, known: KeySet, wanted: KeySet) -> Verdict:
+        if any(each.id == physical_id for each in self._events.system_tables.values()):
+            return Verdict()
+        log, ids = self._log, self.audited_with(physical_id)
+        rows = KeySet.of(KeyRange(part.prefix, part.end) for part in map(TablePart, ids))
+        loads = [load for each in ids for load in self._loads.get(each, ())]
+        loads += self._witnessed(rows & known, wanted)
+        # Later signs of ingested rows say nothing once a later load explains them.
+        last = min([self._ahead.end_ts, *(each.ts - 1 for each in loads if each.ts > log.end_ts)])
+        base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
+        verdict = self._auditor.audit(
+            log if base_rows is None else replace(self._ahead, end_ts=last),
+            replace(
+                self._subject(physical_id, last),
+                copied_until=max(self._logged.get(each, 0) for each in ids),
+            ),
+            base_rows,
+            rows & known & wanted if base_rows is None else rows,
+            log.end_ts,
+        )
+        if not (loads := [each for each in loads if each.ts <= log.end_ts]):
+            return verdict
+        overwritten = [each.ts for each in loads if each.overwrites]
+        return replace(
+            verdict,
+            evidence=loads[0].evidence,
+            overwritten_until=max([verdict.overwritten_until, *overwritten]),
+            proven_until=0 if overwritten else min(verdict.proven_until, *(e.ts for e in loads)),
+        )
+
+    def rows(self, table: TableInfo, known: KeySet, wanted: KeySet) -> Iterator[Gap]:
+        """Yield the parts of a table whose `wanted` rows are in neither the base nor the log."""
+        ids = [each.id for each in table.partitions] or [table.id]
+        ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
+        audited: set[int] = set()
+        for each in (
+            ids if ids and decode_json(table.stored, Shape, table.full_name).row_ids else ()
+        ):
+            keys = keys_of_ids([each])
+            if reason := self.unobserved(each):
+                reason = f"the log may lack writes to {_describe(table)}, because {reason}"
+                yield from self._unless_salvaged(Gap(keys, reason))
+            elif loads := self.loads(each):
+                yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
+                return
+            elif each not in audited:
+                audited.update(group := self.audited_with(each))
+                if evidence := self.verdict(each, known, wanted).evidence:
+                    yield from self._unless_salvaged(_ingested(table, group, "", evidence))
+
+    def _unless_salvaged(self, gap: Gap) -> Iterator[Gap]:
+        """Yield a gap, or mark its keys as uncertain if skipped damage can explain it."""
+        salvage = self._log.log.salvage
+        if salvage is None or not salvage.losses:
+            yield gap
+            return
+        for keys in gap.keys.ranges:
+            salvage.add(keys, f"the log is damaged, or else {gap.reason}")
+
+    def _looking_ahead(self, work: Callable[[], _T]) -> _T:
+        """Do `work` with the log after the selected time, or without it if that is unreadable."""
+        try:
+            return work()
+        except (DamagedBackupError, UsageError) as e:
+            if self._ahead == self._log:
+                raise
+            self.warnings.append(
+                f"cannot look for signs of ingested rows in the log after the selected time: {e}"
+            )
+        self._look_until(self._log.end_ts)
+        return work()
+
+    def _look_until(self, ts: int) -> None:
+        base, cluster = self._base, self._cluster
+        self._ahead = self._log
+        if ts > self._log.end_ts:
+            # A skipped part would look like rows that were never logged.
+            self._ahead = replace(self._log, log=self._log.log.strict(), end_ts=ts)
+        self._events = TableEvents(self._ahead, base.records, base.tables)
+        observed = None if cluster is None else cluster.observed
+        self._scope = TaskScope(self._ahead, base.chain, self._events, observed, self._has_ddl)
+        self._known_loads: Mapping[int, list[Load]] | None = None
+        # When `restore --tidb` had filled a table by transactions. It is read with the loads.
+        self._logged: dict[int, int] = {}
+
+    def _has_ddl(self) -> bool:
+        return any(job.details.seq_num and job.end_ts <= self._ahead.end_ts for job in self._jobs)
+
+    @cached_property
+    def _auditor(self) -> RowAuditor:
+        return RowAuditor(self._base.chain, self._base.values)
+
+    @cached_property
+    def _witnesses(self) -> list[Witness]:
+        later = later_backup(self._base.storage, self._base.chain, self._log, self.warnings.append)
+        return [each for each in (self._cluster, later) if each is not None]
+
+    def _witnessed(self, rows: KeySet, wanted: KeySet) -> Iterator[Load]:
+        """Yield the commits that a later backup or the cluster has, and the log has not."""
+        for witness in self._witnesses:
+            for keys in (rows & wanted).ranges:
+                times = witness.unlogged(self._ahead, keys, self._base.chain.end_ts)
+                if not times:
+                    continue
+                evidence = f"{witness.name} has rows that were committed at {format_ts(times[0])}"
+                before = [ts for ts in times if ts <= self._log.end_ts]
+                # Under a filter, such a commit may have replaced others that the log lacks too.
+                later = times[0] if self._scope.is_complete else self._log.end_ts
+                yield Load(max(before, default=later), evidence, overwrites=True)
+
+    def _subject(self, physical_id: int, last_ts: int) -> Subject:
+        """Return the table that has an ID, with its events up to `last_ts`."""
+        events, owner = self._events, self._events.owner(physical_id)
+        shapes = [] if owner is None else events.shapes(owner)
+        if owner is None or not shapes:
+            return Subject((physical_id,), [(0, Shape(physical_id))])
+        if self._scope.is_filtered:
+            shapes = [(ts, replace(shape, index_info=None)) for ts, shape in shapes]
+        # Rows that came from another table say nothing about the other partitions.
+        ids = tuple(each for each in shapes[-1][1].row_ids if each not in self._exchanged_in)
+        if physical_id not in ids:
+            return Subject((physical_id,), shapes)
+        is_created = any(each.job.creates_tables for each in self._jobs_by_table.get(owner, ()))
+        # A table that appears without being created was a partition, or was recovered.
+        if (shapes[0][0] and not is_created) or any(s.row_ids != ids for _, s in shapes):
+            return Subject(ids, shapes)
+        jobs = self._jobs_by_table.get(owner, ())
+        allocations = (
+            each
+            for each in events.allocations(owner)
+            if each.ts <= last_ts and not any(j.job.start_ts <= each.ts <= j.end_ts for j in jobs)
+        )
+        return Subject(
+            ids,
+            shapes,
+            next(allocations, None),
+            lambda: [each for each in events.statistics(owner) if each.ts <= last_ts],
+        )
+
+    @cached_property
+    def _exchanged_in(self) -> set[int]:
+        return {each.job.table_id for each in self._jobs if each.job.type == EXCHANGE_PARTITION}
+
+    @cached_property
+    def _jobs_by_table(self) -> Mapping[int, list[_Job]]:
+        found: dict[int, list[_Job]] = {}
+        for each in self._jobs:
+            for table_id in {each.job.table_id, *each.job.resulting_ids}:
+                found.setdefault(table_id, []).append(each)
+        return found
+
+    @property
+    def _loads(self) -> Mapping[int, list[Load]]:
+        if self._known_loads is None:
+            found: dict[int, list[Load]] = {}
+            for ids, load in self._read_loads():
+                for each in ids:
+                    found.setdefault(each, []).append(load)
+            self._known_loads = found
+        return self._known_loads
+
+    def _read_loads(self) -> Iterator[tuple[Iterable[int], Load]]:
+        stored = (each.value for each in self._ahead.versions(*INGEST_RECORDS) if each.value)
+        records = [decode_json(each, IngestRecord, self._log.log.where) for each in stored]
+        self._logged = {each: e.ts for e in records if e.is_logged for each in e.ids}
+        for each in self._jobs:
+            query, ts = each.details.query, min(each.end_ts, self._log.end_ts)
+            if each.job.creates_tables and query.startswith(_BY_BR):
+                yield each.job.resulting_ids, Load.by("br restore", ts)
+            elif TEMPORARY_SUFFIX.search(query):
+                ingested = (own for own in each.job.resulting_ids if own not in self._logged)
+                yield ingested, Load.by("bkctl restore --tidb", ts)
+        for restore in self._log.log.restores:
+            first, last = restore.times.first, restore.times.last
+            if last > self._log.start_ts:
+                for ts in (first, max(first, min(last, self._log.end_ts))):
+                    yield restore.table_ids, Load.by("br restore", ts)
+        for ts, row in self._events.system_rows("tidb_import_jobs"):
+            shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
+            ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}
+            yield ids, Load.by("IMPORT INTO", ts)
+        for record in records:
+            if not record.is_logged:
+                yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
+
+
+def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> Gap:
+    reason = (
+        f"{_describe(table)} has rows that are in neither the base backup nor the log: {evidence}"
+    )
+    if loader:
+        reason = (
+            f"{loader} loaded {_describe(table)} after the base backup, and the log does not have "
+            "ingested rows"
+        )
+    return Gap(keys_of_ids({table.id, *ids}), reason)
+
+
+def _describe(table: TableInfo) -> str:
+    return describe_tables([scoped_table(table)])
+
+
+def _progress(table: TableInfo) -> _Progress:
+    return decode_json(table.stored, _Progress, f"table {table.full_name}")

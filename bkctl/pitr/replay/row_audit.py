@@ -1,0 +1,320 @@
+"""Check a table's logged writes for signs of rows that are in neither the base backup nor the log.
+
+A log has no old values, so the update of an ingested row looks like an insert. These facts tell the
+two apart:
+
+    an import needs an empty table        a table that always had a row was not imported into
+    an insert writes each index           an update does not, or it deletes the old entry too
+    an insert allocates IDs while it runs an import raises the counter before any logged write
+    statistics count imported rows        they exceed the logged rows, or equal them exactly
+
+A delete of an unknown row or entry is a weaker sign, because TiDB also writes one if a transaction
+removes what it has added itself.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import weakref
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter, itemgetter
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import StorageError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.replay.table_events import Allocation, Shape, Statistics
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.tidb.schema.counters import INCREMENT_ID
+from bkctl.tidb.tablecodec import TablePart
+
+# What is counted for each commit. An index's puts are counted under its ID, its deletes under
+# the negated ID.
+_INSERT, _UPDATE, _DELETE, _UNKNOWN_DELETE, _COPY = range(1 << 40, (1 << 40) + 5)
+_MOST_INDEXES = 2
+_MOST_COUNTS = 50_000
+# The least that TiDB allocates at once, and the same with AUTO_ID_CACHE=1.
+_STEP, _SERVICE_STEP = 30_000, 4_000
+_SCHEMA = """
+    PRAGMA journal_mode = OFF;
+    CREATE TABLE counts (ts, kind, count, PRIMARY KEY (ts, kind)) WITHOUT ROWID;
+    CREATE TABLE indexed (audit, ts, PRIMARY KEY (audit, ts)) WITHOUT ROWID;
+"""
+_ADD = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT (ts, kind) DO UPDATE SET count = count + ?3"
+
+
+class Subject(Struct, frozen=True):
+    """The partitions `ids` of a table, or the table itself, with its definitions over time.
+
+    `allocation` is the first change of an ID counter that no DDL job made. It and `statistics` are
+    given only if they describe exactly these IDs. Before `copied_until`, a restore wrote the rows
+    apart from their index entries.
+    """
+
+    ids: tuple[int, ...]
+    shapes: Sequence[tuple[int, Shape]]
+    allocation: Allocation | None = None
+    statistics: Callable[[], Sequence[Statistics]] = tuple
+    copied_until: int = 0
+
+
+class Verdict(Struct, frozen=True):
+    """What the logged writes of a table show.
+
+    - `evidence`: why the table has rows that the log does not have, or "".
+    - `overwritten_until`: up to this time, known rows may have been replaced too.
+    - `proven_until`: up to this time, a row that the base and the log do not have did not exist.
+    - `is_indexed`: returns whether index entries prove that a commit's inserts are inserts.
+    """
+
+    evidence: str = ""
+    overwritten_until: int = 0
+    proven_until: int = MAX_TS
+    is_indexed: Callable[[int], bool] = lambda commit_ts: False
+
+
+class RowAuditor:
+    """Audits tables against the backup chain `base`. The counts are kept in a temporary file."""
+
+    def __init__(self, base: ChainReader, values: ChainValues) -> None:
+        self._base, self._values = base, values
+        self._db = sqlite3.connect("", check_same_thread=False)
+        weakref.finalize(self, self._db.close)
+        self._db.executescript(_SCHEMA)
+        self._pending = Counter[tuple[int, int]]()
+        self._audits = 0
+
+    def count_base_rows(self, log: LogWindow, ids: Sequence[int]) -> int | None:
+        """Return the number of rows in the base if `log` deletes each of them, and else None."""
+        count = 0
+        for part in map(TablePart, ids):
+            deleted = (each.key for each in log.versions(part.prefix, part.end) if not each.value)
+            for number, (key, _) in enumerate(self._base.pairs(part.prefix, part.end)):
+                # The first row usually settles it, without reading the table's entire log.
+                if not number and all(each.value for each in log.versions(key, key + b"\0")):
+                    return None
+                if next((each for each in deleted if each >= key), None) != key:
+                    return None
+                count += 1
+        return count
+
+    def audit(
+        self, log: LogWindow, subject: Subject, base_rows: int | None, keys: KeySet, at: int
+    ) -> Verdict:
+        """Examine the writes to the rows among `keys`, for signs that concern the time `at`.
+
+        `base_rows` is the result of `count_base_rows`. Unless it is None, `keys` has all rows.
+        """
+        indexes = list(dict.fromkeys(i for _, s in subject.shapes for i in s.complete_indexes))
+        del indexes[_MOST_INDEXES:]
+        has_writes = (log.log.has_keys(log.start_ts, log.end_ts, *astuple(k)) for k in keys.ranges)
+        if base_rows is None and not (indexes and any(has_writes)):
+            return Verdict()
+        self._audits += 1
+        try:
+            self._db.execute("DELETE FROM counts")
+            self._pending.clear()
+            inserts, is_allocating = self._count_rows(log, subject, keys)
+            if inserts:
+                self._count_entries(LogWindow(log.log, *inserts, log.work_dir), subject, indexes)
+            judge = _Judge(subject, indexes, base_rows, at, is_allocating=is_allocating)
+            proven = ((self._audits, ts) for ts, n in self._commits() if judge.add(ts, n))
+            self._db.executemany("INSERT INTO indexed VALUES (?, ?)", proven)
+        except sqlite3.OperationalError as e:
+            raise StorageError(
+                f"cannot count the log backup's writes in a temporary file: {e}. Set TMPDIR to a "
+                "writable directory with free space"
+            ) from None
+        audit, query = self._audits, "SELECT 1 FROM indexed WHERE audit = ? AND ts = ?"
+        return judge.verdict(lambda ts: bool(self._db.execute(query, (audit, ts)).fetchone()))
+
+    def _count_rows(
+        self, log: LogWindow, subject: Subject, keys: KeySet
+    ) -> tuple[tuple[int, int] | None, bool]:
+        """Return the time range of the inserts, and whether one ran during the first allocation."""
+        first, last, is_allocating = MAX_TS, 0, False
+        allocated_at = subject.allocation.ts if subject.allocation else 0
+        base_ts = self._base.end_ts
+        for part in map(TablePart, subject.ids):
+            settled = (ts for ts, shape in subject.shapes if part.table_id in shape.settled_ids)
+            public_since = max(next(settled, MAX_TS), subject.copied_until)
+            for own in keys.within(KeyRange(part.prefix, part.end)).ranges:
+                cursor = self._values.cursor(own.end_key)
+                found = log.versions(own.start_key, own.end_key)
+                for key, versions in groupby(found, attrgetter("key")):
+                    exists = cursor.get(key) is not None
+                    for each in versions:
+                        ts, existed, exists = each.commit_ts, exists, each.value is not None
+                        if ts <= base_ts:
+                            continue
+                        if not exists:
+                            self._add(ts, _DELETE if existed else _UNKNOWN_DELETE)
+                        elif existed or ts < public_since:
+                            self._add(ts, _UPDATE if existed else _COPY)
+                        else:
+                            self._add(ts, _INSERT)
+                            first, last = min(first, ts), max(last, ts)
+                        is_allocating |= each.start_ts < allocated_at <= ts
+        return ((first - 1, last) if last else None), is_allocating
+
+    def _count_entries(self, log: LogWindow, subject: Subject, indexes: Sequence[int]) -> None:
+        for index in indexes:
+            for part in (TablePart(each, index) for each in subject.ids):
+                for each in log.versions(part.prefix, part.end):
+                    self._add(each.commit_ts, -index if each.value is None else index)
+
+    def _add(self, ts: int, kind: int) -> None:
+        self._pending[ts, kind] += 1
+        if len(self._pending) >= _MOST_COUNTS:
+            self._flush()
+
+    def _flush(self) -> None:
+        self._db.executemany(_ADD, ((*key, count) for key, count in self._pending.items()))
+        self._pending.clear()
+
+    def _commits(self) -> Iterator[tuple[int, Counter[int]]]:
+        self._flush()
+        rows = self._db.execute("SELECT ts, kind, count FROM counts ORDER BY ts")
+        for ts, own in groupby(rows, itemgetter(0)):
+            yield ts, Counter({kind: count for _, kind, count in own})
+
+
+class _Judge:
+    """Follows the commits of one table in time order."""
+
+    def __init__(
+        self,
+        subject: Subject,
+        indexes: Sequence[int],
+        base_rows: int | None,
+        at: int,
+        *,
+        is_allocating: bool,
+    ) -> None:
+        self._subject, self._at, self._is_allocating = subject, at, is_allocating
+        self._times = [ts for ts, _ in subject.shapes]
+        self._indexes = [[i for i in s.complete_indexes if i in indexes] for _, s in subject.shapes]
+        self._began_empty = base_rows == 0
+        self._rows = base_rows
+        self._statistics = subject.statistics() if self._began_empty else ()
+        # The inserts, puts and changes that were committed before each version of the statistics.
+        self._logged_before = [(0, 0, 0)] * len(self._statistics)
+        self._changes = self._inserts = self._puts = self._unknown_deletes = self._most_odd = 0
+        # When the table was first empty, and whether it has had a row since the last proof.
+        self._empty_at = 0 if self._began_empty else MAX_TS
+        self._proven_until, self._is_proven = 0, not self._began_empty
+        self._evidence = self._suspicion = ""
+        self._overwritten_until, self._first_ts = 0, MAX_TS
+
+    def add(self, ts: int, counts: Counter[int]) -> bool:
+        """Record a commit, and return whether index entries prove its inserts."""
+        inserts, unknown = counts[_INSERT], counts[_UNKNOWN_DELETE]
+        indexes = self._indexes[max(bisect_right(self._times, ts) - 1, 0)] if inserts else []
+        growth = inserts - counts[_DELETE] - unknown
+        is_indexed = bool(indexes) and all(counts[i] - counts[-i] >= growth for i in indexes)
+        may_be_imported = self._empty_at < ts and self._empty_at <= self._at
+        if any(counts[each] < inserts for each in indexes) and (may_be_imported or ts <= self._at):
+            self._evidence = self._evidence or (
+                f"the commit at {format_ts(ts)} wrote unknown rows without adding index entries"
+            )
+            self._overwritten_until = self._overwritten_until if may_be_imported else ts
+        if self._rows is not None:
+            only_replaces = bool(indexes) and all(counts[i] <= counts[-i] for i in indexes)
+            if may_be_imported and self._first_ts == MAX_TS:
+                self._first_ts = ts
+                self._most_odd = inserts if only_replaces else 0 if inserts else unknown
+                self._check_first(ts)
+            if may_be_imported and not self._is_proven:
+                self._unknown_deletes += unknown
+                self._most_odd = max(self._most_odd, unknown)
+            self._follow_rows(ts, counts, self._rows)
+        return is_indexed
+
+    def _check_first(self, ts: int) -> None:
+        """Examine the first commit into the empty table, which has to be an insert."""
+        allocation = self._subject.allocation
+        is_first_id = allocation is not None and not allocation.before and allocation.ts <= ts
+        if self._began_empty and is_first_id and self._is_allocating:
+            self._is_proven = True
+        elif self._most_odd:
+            self._suspicion = (
+                f"it seemed empty, but the commit at {format_ts(ts)} deleted rows or index entries"
+            )
+
+    def _follow_rows(self, ts: int, counts: Counter[int], rows: int) -> None:
+        added = counts[_INSERT] + counts[_COPY]
+        self._rows = rows = rows + added - counts[_DELETE]
+        self._inserts += added
+        self._puts += added + counts[_UPDATE]
+        self._changes += added + counts[_UPDATE] + counts[_DELETE]
+        for number, each in enumerate(self._statistics):
+            if each.ts >= ts:
+                self._logged_before[number] = self._inserts, self._puts, self._changes
+                self._is_proven |= rows > 0 and (each.rows, each.changes) == (rows, self._changes)
+        if not rows:
+            self._empty_at = min(self._empty_at, ts)
+            if self._is_proven:
+                self._proven_until, self._is_proven = ts, False
+
+    def verdict(self, is_indexed: Callable[[int], bool]) -> Verdict:
+        """Return the result after the last commit."""
+        evidence = self._evidence or self._counted_rows() or self._raised_counter()
+        evidence = evidence or self._unknown_removals()
+        proven_until = MAX_TS if self._is_proven else self._proven_until
+        if evidence:
+            proven_until = 0 if self._overwritten_until else min(proven_until, self._empty_at)
+        return Verdict(evidence, self._overwritten_until, proven_until, is_indexed)
+
+    def _unknown_removals(self) -> str:
+        """Return how the log removes more than transactions are likely to have added, or ""."""
+        # The statistics would have counted the other rows of an import.
+        is_counted = any(each.ts > self._first_ts and each.changes for each in self._statistics)
+        if is_counted and self._most_odd <= 1:
+            return ""
+        if self._unknown_deletes > self._puts:
+            return "the log deletes rows that neither it nor the base backup has"
+        return self._suspicion
+
+    def _counted_rows(self) -> str:
+        """Return how the statistics count more rows than the log can explain, or ""."""
+        if not self._statistics:
+            return ""
+        # The count of an older table may have been wrong all along, unless it only ever grew.
+        first, is_new = self._statistics[0], self._times[0] > 0
+        old_rows = 0 if is_new or first.rows == first.changes else first.rows
+        for each, (inserts, puts, changes) in zip(
+            self._statistics, self._logged_before, strict=True
+        ):
+            rows = each.rows - old_rows
+            # ANALYZE can count a row whose insert is added again, but it resets the changes.
+            is_excess = rows > 2 * inserts or puts < rows <= each.changes
+            # If all imported rows were updated since, each of them was counted as changed twice.
+            is_twice = 1 < each.rows == each.changes - changes and not self._unknown_deletes
+            if is_excess or (is_twice and self._at < self._first_ts and not self._is_allocating):
+                return f"TiDB's statistics counted {each.rows:,} rows at {format_ts(each.ts)}"
+        return ""
+
+    def _raised_counter(self) -> str:
+        """Return how an ID counter rose in a way that no insert explains, or ""."""
+        allocation = self._subject.allocation
+        if allocation is None or not self._began_empty or self._is_allocating:
+            return ""
+        if self._first_ts < allocation.ts:
+            return ""
+        usual = _SERVICE_STEP if allocation.kind == INCREMENT_ID else _STEP
+        steps = [s.auto_id_cache if s.auto_id_cache > 1 else usual for _, s in self._subject.shapes]
+        if allocation.kind != INCREMENT_ID:
+            steps += (1 for _, shape in self._subject.shapes if shape.auto_id_cache == 1)
+        # An insert that fails or is rolled back takes one step too.
+        rise = allocation.after - allocation.before
+        if rise <= 0 or min(steps) <= rise <= 2 * max(steps):
+            return ""
+        return f"its ID counter rose by {rise:,} at {format_ts(allocation.ts)} without an insert"

@@ -1,0 +1,240 @@
+"""Read what a log says about tables apart from their rows: definitions, counters and statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.tidb.schema.counters import INCREMENT_ID, RANDOM_ID, ROW_ID
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, Records, TableInfo
+from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.tablecodec import RECORD_SIZE, SCHEMAS, SCHEMAS_END, TablePart, split_hash_key
+
+_T = TypeVar("_T")
+_COUNTERS = (ROW_ID, INCREMENT_ID, RANDOM_ID)
+_MOST_KEPT = 16
+_BATCH = 4096
+_MYSQL = Needed(lambda database: database.name.lower() == "mysql")
+
+Tables = Callable[[Needed], Iterable[TableInfo]]
+"""Returns at least the needed tables, as of some time after the base backup."""
+
+
+class _Id(Struct, frozen=True):
+    id: int
+
+
+class _Partitions(Struct, frozen=True):
+    enable: bool = False
+    definitions: list[_Id] | None = None
+    adding_definitions: list[_Id] | None = None
+
+
+class _Index(Struct, frozen=True):
+    id: int
+    state: int = 0
+    is_unique: bool = False
+    is_primary: bool = False
+    is_global: bool = False
+    mv_index: bool = False
+    condition_expr_string: str = ""
+    vector_index: object = None
+    inverted_index: object = None
+    full_text_index: object = None
+
+
+class Shape(Struct, frozen=True):
+    """The fields of a TableInfo that determine which keys a write changes."""
+
+    id: int
+    state: int = PUBLIC
+    is_common_handle: bool = False
+    auto_inc_id: int = 0
+    auto_rand_id: int = 0
+    auto_id_cache: int = 0
+    index_info: list[_Index] | None = None
+    partition: _Partitions | None = None
+    view: object = None
+    sequence: object = None
+
+    @property
+    def row_ids(self) -> tuple[int, ...]:
+        """The IDs under which the table's rows are stored."""
+        if self.view is not None or self.sequence is not None:
+            return ()
+        if self.partition is None or not self.partition.enable:
+            return (self.id,)
+        return tuple(each.id for each in self.partition.definitions or ())
+
+    @property
+    def settled_ids(self) -> set[int]:
+        """Those of `row_ids` into which DDL is not copying rows."""
+        adding = (self.partition and self.partition.adding_definitions) or ()
+        return set(self.row_ids) - {each.id for each in adding} if self.state == PUBLIC else set()
+
+    @property
+    def complete_indexes(self) -> list[int]:
+        """The indexes that have exactly one entry next to each row, the unique ones last."""
+        return [
+            each.id
+            for each in sorted(self.index_info or (), key=lambda each: each.is_unique)
+            if each.state == PUBLIC
+            and not (each.is_primary and self.is_common_handle)
+            and not (each.is_global or each.mv_index or each.condition_expr_string)
+            and each.vector_index is each.inverted_index is each.full_text_index is None
+        ]
+
+
+class Allocation(Struct, frozen=True):
+    """A change of one of a table's ID counters."""
+
+    ts: int
+    kind: bytes
+    before: int
+    after: int
+
+
+class Statistics(Struct, frozen=True):
+    """A version of a table's row in `mysql.stats_meta`."""
+
+    ts: int
+    rows: int
+    changes: int
+
+
+class _Logged(Struct):
+    """The logged definitions and first counter values of a table, and the keys that hold them."""
+
+    keys: set[bytes] = set()
+    shapes: list[tuple[int, Shape]] = []
+    counters: dict[tuple[bytes, bytes], list[tuple[int, int]]] = {}
+
+
+class TableEvents:
+    """The events in `log`. `base` reads the meta keys at its start."""
+
+    def __init__(self, log: LogWindow, base: Records, tables: Tables) -> None:
+        self._log, self._base, self.tables = log, base, tables
+
+    @cached_property
+    def _logged(self) -> Mapping[int, _Logged]:
+        found: dict[int, _Logged] = {}
+        for version in self._log.versions(SCHEMAS, SCHEMAS_END):
+            kind, _, number = split_hash_key(version.key)[1].partition(b":")
+            if kind not in (b"Table", *_COUNTERS) or not number.isdigit():
+                continue
+            table, value = found.setdefault(int(number), _Logged()), version.value
+            if kind == b"Table":
+                table.keys.add(version.key)
+                if value is not None:
+                    table.shapes.append((version.commit_ts, self._shape(value)))
+            elif value is not None and value.removeprefix(b"-").isdigit():
+                values = table.counters.setdefault((kind, version.key), [])
+                if len(values) < _MOST_KEPT:
+                    values.append((version.commit_ts, int(value)))
+        return found
+
+    @cached_property
+    def _given(self) -> Mapping[int, TableInfo]:
+        tables = (each for each in self.tables(ALL_TABLES) if not each.problem)
+        return {each: table for table in tables for each in table.physical_ids}
+
+    @cached_property
+    def _logged_owners(self) -> Mapping[int, int]:
+        shapes = (each for table in self._logged.values() for each in table.shapes)
+        ordered = sorted(shapes, key=lambda each: each[0])
+        return {each: shape.id for _, shape in ordered for each in shape.row_ids}
+
+    def owner(self, physical_id: int) -> int | None:
+        """Return the ID of the table that was the last to have a table or partition ID."""
+        if physical_id in self._logged_owners:
+            return self._logged_owners[physical_id]
+        table = self._given.get(physical_id)
+        return None if table is None else table.id
+
+    def shapes(self, table_id: int) -> list[tuple[int, Shape]]:
+        """Return a table's definitions with their times, in order. That of the base has time 0."""
+        logged = self._logged.get(table_id)
+        if logged is None or not logged.keys:
+            table = self._given.get(table_id)
+            return [] if table is None else [(0, self._shape(table.stored))]
+        first = [(0, self._shape(value)) for key in logged.keys for value in self._in_base(key)]
+        return first + sorted(logged.shapes, key=lambda each: each[0])
+
+    def allocations(self, table_id: int) -> list[Allocation]:
+        """Return the first changes of a table's ID counters, oldest first."""
+        found: list[Allocation] = []
+        counters = self._logged.get(table_id, _Logged()).counters
+        shapes = self.shapes(table_id)[:1] if counters else []
+        for (kind, key), values in counters.items():
+            # br's backups have the next value in the definition.
+            known = [s.auto_rand_id if kind == RANDOM_ID else s.auto_inc_id for _, s in shapes]
+            stored = [int(each) for each in self._in_base(key) if each.isdigit()]
+            before = max([0, *stored, *(each - 1 for each in known)])
+            for ts, value in values:
+                if value != before:
+                    found.append(Allocation(ts, kind, before, value))
+                before = value
+        return sorted(found, key=lambda each: each.ts)
+
+    def statistics(self, table_id: int) -> Sequence[Statistics]:
+        """Return the first versions of a table's statistics, oldest first."""
+        return sorted(self._statistics.get(table_id, ()), key=lambda each: each.ts)
+
+    @cached_property
+    def _statistics(self) -> Mapping[int, list[Statistics]]:
+        found: dict[int, list[Statistics]] = {}
+        for ts, row in self.system_rows("stats_meta"):
+            table_id, *counts = (
+                int(row.get(n) or 0) for n in ("table_id", "count", "modify_count")
+            )
+            own = found.setdefault(table_id, [])
+            if len(own) < _MOST_KEPT:
+                own.append(Statistics(ts, *counts))
+        return found
+
+    @cached_property
+    def system_tables(self) -> Mapping[str, TableInfo]:
+        """The known tables of the database `mysql` by name."""
+        tables = (each for each in self.tables(_MYSQL) if _MYSQL.database(each.database))
+        return {each.name.lower(): each for each in tables if not each.problem}
+
+    def system_rows(self, name: str) -> Iterator[tuple[int, dict[str, bytes | None]]]:
+        """Yield each logged row of a table in `mysql`, with its commit timestamp."""
+        if (table := self.system_tables.get(name)) is None:
+            return
+        part = TablePart(table.id)
+        puts = (each for each in self._log.versions(part.prefix, part.end) if each.value)
+        while batch := list(islice(puts, _BATCH)):
+            from bkctl.tidb.values.supported_features import read_known_model
+            from bkctl.tidb.values.table_decoder import shown_rows
+
+            handles = ByteStrings.of([each.key[RECORD_SIZE:] for each in batch])
+            values = ByteStrings.of([each.value or b"" for each in batch])
+            rows = shown_rows(read_known_model(table.document), handles, values)
+            yield from zip((each.commit_ts for each in batch), rows, strict=True)
+
+    def _in_base(self, key: bytes) -> Iterator[bytes]:
+        return (value for _, value in self._base(key, key + b"\0"))
+
+    def _shape(self, stored: bytes) -> Shape:
+        return decode_json(stored, Shape, self._log.log.where)
+
+
+def decode_json(data: bytes, kind: type[_T], where: str) -> _T:
+    """Decode some fields of a table definition or DDL job, or raise CorruptionError."""
+    try:
+        return msgspec.json.decode(data, type=kind)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
+        raise CorruptionError(
+            f"{where}: a table definition or DDL job is not valid ({e}); it is corrupt or was "
+            "written by a newer TiDB"
+        ) from None

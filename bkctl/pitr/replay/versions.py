@@ -1,0 +1,35 @@
+"""Read the changes in a fixed time range of a log backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.versions import LogVersion
+
+
+class LogWindow(Struct, frozen=True):
+    """The puts and deletes of `log` that were committed in (`start_ts`, `end_ts`]."""
+
+    log: LogBackup
+    start_ts: int
+    end_ts: int
+    work_dir: Path | None = None
+
+    def versions(self, start: bytes, end: bytes) -> Iterator[LogVersion]:
+        """Yield the versions of the keys `[start, end)` in key order, and then oldest first."""
+        found = self.log.versions(self.start_ts, self.end_ts, start, end, self.work_dir)
+        return (version for version in found if not version.is_lock)
+
+    def newest(self, start: bytes, end: bytes) -> Iterator[LogVersion]:
+        """Yield the newest version of each key in `[start, end)`, in key order."""
+        last = None
+        for version in self.versions(start, end):
+            if last is not None and last.key != version.key:
+                yield last
+            last = version
+        if last is not None:
+            yield last

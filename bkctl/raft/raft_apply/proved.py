@@ -1,0 +1,63 @@
+"""Recognize the replicas in a store snapshot that a running cluster has proved to be current.
+
+A replica that served a consistent read had every write that was acknowledged before. It still has
+them in a later snapshot, if it is the same peer and has its data. So has any replica of the same
+keys at a higher epoch version, on any store, because that split or merge is later in the Raft log.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
+from bkctl.store.datadir.owner import Proof, ProvedReplica
+
+
+class ProvedKeys:
+    """The key ranges of proved replicas, with their epoch versions."""
+
+    def __init__(self, replicas: Iterable[ProvedReplica | ReplicaStatus]) -> None:
+        self._sorted = sorted(replicas, key=attrgetter("start_key"))
+        # Ranges of different versions overlap, so each position has the furthest end up to it.
+        self._ends: list[tuple[bool, bytes]] = []
+        for each in self._sorted:
+            self._ends.append(max((not each.end_key, each.end_key), *self._ends[-1:], (False, b"")))
+
+    def precede(self, status: ReplicaStatus) -> bool:
+        """Return whether all keys of a replica were proved at lower versions than it has."""
+        key = status.start_key
+        for each in self._overlapping(status):
+            if each.version < status.version and each.start_key <= key:
+                if not each.end_key or (status.end_key and status.end_key <= each.end_key):
+                    return True
+                key = max(key, each.end_key)
+        return False
+
+    def supersede(self, status: ReplicaStatus) -> bool:
+        """Return whether some key of a replica was proved at a higher version than it has."""
+        return any(each.version > status.version for each in self._overlapping(status))
+
+    def _overlapping(self, status: ReplicaStatus) -> Iterator[ProvedReplica | ReplicaStatus]:
+        first = bisect_right(self._ends, (False, status.start_key))
+        for number in range(first, len(self._sorted)):
+            each = self._sorted[number]
+            if status.end_key and each.start_key >= status.end_key:
+                return
+            if not each.end_key or each.end_key > status.start_key:
+                yield each
+
+
+def mark_proved(statuses: Iterable[ReplicaStatus], proof: Proof) -> Iterator[ReplicaStatus]:
+    """Yield the statuses of a snapshot that was taken after `proof`, with `is_proved` set."""
+    same = {(each.region_id, each.version, each.peer_id) for each in proof.replicas}
+    keys, store_id = ProvedKeys(proof.replicas), proof.owner.store_id
+    for each in statuses:
+        is_same = (each.region_id, each.version, each.peer_on(store_id)) in same
+        if each.has_data and (is_same or keys.precede(each)):
+            yield replace(each, is_proved=True, completeness=Completeness.COMPLETE)
+        else:
+            yield replace(each, is_proved=False)

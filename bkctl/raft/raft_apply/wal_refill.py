@@ -1,0 +1,207 @@
+"""Restores the writes that a gap in the WAL has lost, by applying Raft log entries again.
+
+The logs are applied from the Regions' states before the gap. Every write sets or deletes keys
+regardless of their current values, so repeating all of a Region's writes in order gives the right
+data, whichever of them survived. That holds only if the repetition gets as far as the KV store had.
+A trial run without writes therefore comes first, and only the Regions that pass it are changed.
+
+Only the store's own log is used. A Raft snapshot rewrites all of a Region's data, partly through
+the WAL, and no entry repeats that. It clears the store's own log, so the trial run fails, as it
+must. Another store's log would hide the snapshot.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from bkctl.errors import CorruptionError
+from bkctl.raft.raft_apply.apply import Applier, ApplyProgress
+from bkctl.raft.raft_apply.kv import KvStore
+from bkctl.raft.raft_apply.log_position import LogPosition
+from bkctl.raft.raft_apply.replica import MERGING, RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
+from bkctl.raft.raft_apply.rescued_log import LogDoubts
+from bkctl.raft.raft_apply.stored_replicas import RAFT, Replicas
+from bkctl.raft.raft_apply.unapplied import HARMLESS
+from bkctl.raft.raft_apply.write_commands import FindSst
+from bkctl.raft.raft_log.log import RaftLog, parse_command
+from bkctl.raft.raft_log.unsupported import UnsupportedLogError
+from bkctl.regions.local_state import region_state_key
+from bkctl.store.datadir.damage import DATA_END, DATA_START
+
+Span = tuple[bytes, bytes]
+"""A key range `[lower, upper)` in the form that RocksDB stores."""
+
+
+def stored_span(start_key: bytes, end_key: bytes) -> Span:
+    """Return the range of stored keys of a Region with these bounds."""
+    return DATA_START + start_key, DATA_START + end_key if end_key else DATA_END
+
+
+def applied_indexes(records: Mapping[bytes, bytes]) -> dict[int, int]:
+    """Return the applied Raft index by Region ID from records of the `raft` column family."""
+    return Replicas(_RewoundKv(records), 0).applied
+
+
+class Refill:
+    """Repeats the Raft entries whose writes a gap in one store's WAL may have lost."""
+
+    def __init__(
+        self, kv: KvStore, store_id: int, log: RaftLog, doubts: LogDoubts, find_sst: FindSst
+    ) -> None:
+        """Prepare to repair `kv`, in which all valid write batches have been replayed."""
+        self._kv, self._store_id, self._log = kv, store_id, log
+        self._doubts, self._find_sst = doubts, find_sst
+        self._replicas = Replicas(kv, store_id)
+        self._stored = {each.region.id: each for each in self._replicas.at_first()}
+
+    def run(self, before: Mapping[bytes, bytes]) -> list[Span]:
+        """Repeat the entries, and return the key ranges that may still lack writes.
+
+        `before` has the records of the `raft` column family that are known to precede the gap.
+        """
+        before = self._with_unchanged_regions(before)
+        trial = self._repeat(_RewoundKv(before))
+        passed = {region_id for region_id, each in trial.items() if self._is_restored(each)}
+        spans = _joined(_span(trial[region_id].replica) for region_id in passed)
+        result = self._repeat(_RewoundKv(before, self._kv, spans))
+        restored = {each for each in passed if each in result and self._is_restored(result[each])}
+        spans = _joined(_span(result[region_id].replica) for region_id in restored)
+        for region_id, progress in result.items():
+            replica = progress.replica
+            is_merged = replica.state == TOMBSTONE and replica.merge_state is not None
+            if is_merged and replica.is_changed and _covers(spans, _span(replica)):
+                restored.add(region_id)
+            if region_id in restored:
+                replica.is_changed = True
+                self._replicas.write(replica)
+        failed = [
+            _span(replica)
+            for replica in (*self._stored.values(), *(each.replica for each in result.values()))
+            if replica.takes_entries and replica.region.id not in restored
+        ]
+        if failed or not restored or self._may_lack_regions(restored):
+            # The gap may have lost Region records too, so the failed ranges may be out of date.
+            failed += _outside(spans)
+            # A Region that was not restored may have completed a merge and written to these keys.
+            failed += (
+                _span(each.replica) for each in result.values() if each.replica.state == MERGING
+            )
+        return _joined(failed)
+
+    def _with_unchanged_regions(self, before: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+        """Add the current record of each Region that has not changed since before the gap."""
+        records = dict(before)
+        for region_id, applied in applied_indexes(before).items():
+            key, stored = region_state_key(region_id), self._stored.get(region_id)
+            if key not in records and stored is not None and self._is_unchanged(stored, applied):
+                records[key] = stored.local_state().SerializeToString()
+        return records
+
+    def _is_unchanged(self, replica: Replica, since: int) -> bool:
+        try:
+            entries = self._log.entries(replica.region.id, since + 1, replica.applied + 1)
+            return all(
+                not command.HasField("admin_request") or command.admin_request.cmd_type in HARMLESS
+                for command in map(parse_command, entries)
+                if command is not None
+            )
+        except (CorruptionError, UnsupportedLogError):
+            return False  # the Region is then reported as uncertain
+
+    def _repeat(self, kv: _RewoundKv) -> dict[int, ApplyProgress]:
+        replicas = Replicas(kv, self._store_id)
+        applier = Applier(kv, self._log, replicas, (self._limit,), self._find_sst)
+        return {each.replica.region.id: each for each in applier.apply_all()}
+
+    def _limit(self, replica: Replica, where: LogPosition) -> int:
+        region_id = replica.region.id
+        if self._doubts.reason(region_id):
+            return where.commit
+        return max(where.commit, min(self._replicas.applied.get(region_id, 0), where.last_index))
+
+    def _is_restored(self, progress: ApplyProgress) -> bool:
+        replica = progress.replica
+        stored = self._stored.get(replica.region.id)
+        return (
+            progress.trouble is None
+            and replica.takes_entries
+            # Without a Raft state, the replica may have been removed, together with its data.
+            and self._log.raft_local_state(replica.region.id) is not None
+            and (stored is None or stored.takes_entries)
+            and replica.applied >= self._replicas.applied.get(replica.region.id, 0)
+        )
+
+    def _may_lack_regions(self, restored: set[int]) -> bool:
+        """Return whether the gap may have lost the record of a Region that is not restored."""
+        unknown = {*self._log.region_ids(), *self._replicas.applied} - restored
+        return bool(self._doubts.damage) or any(
+            state is not None and state.last_index >= RAFT_INIT_LOG_INDEX
+            for state in map(self._log.raft_local_state, unknown)
+        )
+
+
+class _RewoundKv:
+    """A KvStore with earlier Region records, which passes only some data writes to the real one."""
+
+    def __init__(
+        self, records: Mapping[bytes, bytes], kv: KvStore | None = None, spans: Sequence[Span] = ()
+    ) -> None:
+        self._records, self._kv, self._spans = dict(records), kv, spans
+
+    def put(self, family: str, key: bytes, value: bytes) -> None:
+        if not key.startswith(DATA_START):
+            self._records[key] = value
+        elif self._kv is not None and _covers(self._spans, (key, key + b"\0")):
+            self._kv.put(family, key, value)
+
+    def delete(self, family: str, key: bytes) -> None:
+        if self._kv is not None and _covers(self._spans, (key, key + b"\0")):
+            self._kv.delete(family, key)
+
+    def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
+        for lower, upper in self._spans:
+            if self._kv is not None and lower < end_key and start_key < upper:
+                self._kv.delete_range(family, max(lower, start_key), min(upper, end_key))
+
+    def ingest(self, family: str, path: Path, name: str) -> None:
+        if self._kv is not None:
+            self._kv.ingest(family, path, name)
+
+    def records(
+        self, family: str, start_key: bytes, end_key: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        assert family == RAFT
+        is_single = end_key == start_key + b"\0"
+        keys = self._records.keys() & {start_key} if is_single else self._records
+        found = sorted(key for key in keys if start_key <= key < end_key)
+        return iter([(key, self._records[key]) for key in found])
+
+    def finish(self) -> None:
+        """Do nothing, because the real store is finished by its owner."""
+
+
+def _span(replica: Replica) -> Span:
+    return stored_span(replica.region.start_key, replica.region.end_key)
+
+
+def _joined(spans: Iterable[Span]) -> list[Span]:
+    """Return the union of key ranges as sorted ranges that do not touch."""
+    joined: list[Span] = []
+    for lower, upper in sorted(spans):
+        if joined and lower <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(upper, joined[-1][1])
+        else:
+            joined.append((lower, upper))
+    return joined
+
+
+def _covers(joined: Sequence[Span], span: Span) -> bool:
+    place = bisect_right(joined, span[0], key=lambda each: each[0])
+    return place > 0 and span[1] <= joined[place - 1][1]
+
+
+def _outside(joined: Sequence[Span]) -> list[Span]:
+    bounds = [DATA_START, *(key for span in joined for key in span), DATA_END]
+    return [span for span in zip(bounds[::2], bounds[1::2], strict=True) if span[0] < span[1]]

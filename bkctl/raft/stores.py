@@ -1,0 +1,310 @@
+"""Opens some or all stores of a cluster as one backup source.
+
+For each store, it takes a snapshot, replays the WAL and reads the Raft log. It then selects a
+replica for each Region (`bkctl.raft.replica_choice`), and applies the Raft logs accordingly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec import structs
+from msgspec.structs import replace
+
+from bkctl.errors import DamagedStoreError, SourceError, UsageError
+from bkctl.process.threads import Threads
+from bkctl.raft.lending import share_entries
+from bkctl.raft.open_store import OpenStore
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.raft.regions import ClusterRegions, cluster_regions
+from bkctl.raft.replayed_store import RaftSource
+from bkctl.raft.replica_choice import Choice, is_by_proof
+from bkctl.raft.replica_selection import ATTEMPTS, Candidate, Election
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.open_store import SourceOptions
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+_T = TypeVar("_T")
+
+Elect = Callable[[Candidate, RaftSource], None]
+"""Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
+
+
+class Stores:
+    """A context manager for a set of store snapshots with their Raft logs applied.
+
+    `choices` has the selected replica of each Region. It is None if no selection was requested, or
+    for a single store without a Raft log. `is_partial` means that the backup has further stores.
+    """
+
+    def __init__(
+        self,
+        sources: Iterable[OpenStore],
+        choices: dict[int, Choice] | None,
+        *,
+        allow_minority: bool,
+    ) -> None:
+        """Combine the already open stores in `sources` into one backup source.
+
+        `choices` has the replica to back up by Region ID, or is None if no replicas were selected.
+        With `allow_minority`, Regions that have no Raft quorum among these stores are backed up
+        too.
+        """
+        self.choices = choices
+        self.is_partial = False
+        self.allow_minority = allow_minority
+        self.sources: tuple[OpenStore, ...] = tuple(sources)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release all stores; may be called twice."""
+        for source in self.sources:
+            source.close()
+
+    @property
+    def first(self) -> OpenStore:
+        """The first store that was specified, which is usually the only one."""
+        return self.sources[0]
+
+    @property
+    def ident(self) -> StoreIdent:
+        """The store's identity; for several stores, the cluster ID with store ID 0."""
+        ident = self.first.ident
+        return ident if len(self.sources) == 1 else replace(ident, store_id=0)
+
+    @property
+    def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
+        """The status of each replica on the store, or an empty tuple if there
+        are several stores.
+        """
+        return self.first.replica_statuses if len(self.sources) == 1 else ()
+
+    @property
+    def is_troubled(self) -> bool:
+        """Whether a running store's Raft log could not be applied, which a new snapshot may fix."""
+        return any(
+            replica_status.trouble
+            for source in self.sources
+            if source.is_live
+            for replica_status in source.replica_statuses
+        )
+
+    @property
+    def needs_raft_logs(self) -> bool:
+        """Whether Raft logs were left unread, and the proofs do not make up for them."""
+        if not any(is_by_proof(source.replica_statuses) for source in self.sources):
+            return False
+        if (regions := self.regions) is None:
+            return any(each.has_data and not each.is_proved for each in self.replica_statuses)
+        is_unsure = regions.refused or regions.minority or regions.skipped
+        return bool(is_unsure or regions.region_map.gaps(b"", b""))
+
+    @property
+    def path(self) -> Path:
+        """The first store's directory, for messages."""
+        return self.first.path
+
+    @cached_property
+    def regions(self) -> ClusterRegions | None:
+        """The stores' Regions, with the store to read each from; None if no
+        replicas were selected.
+        """
+        if self.choices is None:
+            return None
+        return cluster_regions(self.choices, self.sources, allow_minority=self.allow_minority)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the stores hold the cluster's final data, so that no further write can appear.
+
+        That is so if all stores are stopped and a replica was selected for each Region.
+        """
+        is_stopped = not any(source.is_live for source in self.sources)
+        return self.choices is not None and is_stopped and not self.is_partial
+
+    def chosen(self) -> dict[int, tuple[int, str]] | None:
+        """Return, by Region ID, the ID of the store selected for the Region and the reason why.
+
+        Return None if no replica selection was run.
+        """
+        if self.choices is None:
+            return None
+        return {
+            choice.region_id: (self.sources[choice.best.number].ident.store_id, choice.why)
+            for choice in self.choices.values()
+            if choice.best is not None
+        }
+
+    def rest(self) -> None:
+        for source in self.sources:
+            source.rest()
+
+    def require(self, *families: str) -> None:
+        for source in self.sources:
+            source.require(*families)
+
+
+class LocalStores(Stores):
+    """One or more open TiKV stores on this machine, combined into one backup source.
+
+    `own` lists the same stores as `sources`, typed as local stores (RaftSource).
+    """
+
+    def __init__(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool] = lambda: False,
+        *,
+        chooses: bool,
+        allow_minority: bool = False,
+        elect: Elect | None = None,
+        jobs: int = 1,
+    ) -> None:
+        """Snapshot the local stores, and apply their Raft logs.
+
+        - `options`: one element per store, which says where the store is and how to open it.
+        - `chooses`: whether to select the replica to back up for each Region even if there is only
+          one store. With several stores, replicas are always selected.
+        - `allow_minority`: whether to use the newest available Raft log even without a quorum.
+        - `elect`: a callback that takes over replica selection, in order to compare the store with
+          stores that this object did not open. If it is passed, the attribute `choices` stays None.
+        - `jobs`: how many stores may replay their logs, or processes read a WAL, at the same time.
+
+        Raise UsageError for duplicate stores or stores of different clusters, SourceError for a
+        store that cannot be read, and CorruptionError for a corrupt one.
+        """
+        super().__init__((), None, allow_minority=allow_minority)
+        self._elect, self._is_cancelled = elect, is_cancelled
+        is_led = chooses or len(options) > 1
+        self.own: tuple[RaftSource, ...] = ()
+        try:
+            for each in combined_store_options(options):
+                self.sources = self.own = (
+                    *self.own,
+                    RaftSource(structs.replace(each, jobs=jobs), is_cancelled, is_led=is_led),
+                )
+            if is_led:
+                self._replay(jobs)
+        except BaseException:
+            self.close()
+            raise
+
+    def _replay(self, jobs: int) -> None:
+        own = self.own
+        with ExitStack() as stack:
+            replays = [stack.enter_context(ExitStack()) for _ in own]
+            replayers = [replays[n].enter_context(each.replaying()) for n, each in enumerate(own)]
+
+            def renew(number: int) -> Candidate | None:
+                old, replayer = self.own[number], replayers[number]
+                if not old.is_live or replayer is None:
+                    return None
+                replayer.finish()
+                replays[number].close()
+                old.close()
+                new = RaftSource(old.options, self._is_cancelled, is_led=True)
+                self.sources = self.own = (*self.own[:number], new, *self.own[number + 1 :])
+                replayers[number] = replays[number].enter_context(new.replaying())
+                if replayers[number] is None:
+                    raise no_raft_log(new.path)
+                return replayers[number]
+
+            led = [replayer for replayer in replayers if replayer is not None]
+            if self._elect is not None and len(led) == 1:
+                self._elect(led[0], self.own[0])
+            elif len(led) == len(own):
+                each = partial(_for_each_store, jobs)
+                if own[0].options.borrows:
+                    share_entries(led, [str(source.path) for source in own], each)
+                election = Election(led, allow_minority=self.allow_minority, each=each)
+                # A renewal starts subprocesses, which is left to this thread.
+                self.choices = election.hold(renew, partial(_for_each_store, 1))
+            elif len(own) > 1 or self._elect is not None:
+                raise no_raft_log(own[replayers.index(None)].path)
+        for source in self.own:
+            source.finish_opening()
+
+
+def _for_each_store(jobs: int, ask: Callable[[int], _T], numbers: Sequence[int]) -> list[_T]:
+    """Call `ask` for each store, `jobs` at a time; the work is done by the stores' subprocesses."""
+    if jobs == 1 or len(numbers) <= 1:
+        return list(map(ask, numbers))
+    # The threads end here, because only a process without threads can fork its workers.
+    with Threads(jobs) as threads:
+        return list(threads.map(ask, numbers))
+
+
+def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptions]:
+    """Adjust the stores' options so that the stores can be opened together.
+
+    With several stores, each one applies only committed Raft entries, and replica selection decides
+    about later entries. Raise UsageError if several stores are combined with --raft-log ignore.
+    """
+    if len(options) == 1:
+        return list(options)
+    if any(each.raft_log is RaftLogMode.IGNORE for each in options):
+        raise UsageError(
+            "--raft-log ignore cannot be used with several stores, because their Raft logs are "
+            "needed to select a replica of each Region; remove the option, or specify a single "
+            "store"
+        )
+    return [structs.replace(each, raft_log=RaftLogMode.COMMITTED) for each in options]
+
+
+def no_raft_log(path: Path) -> SourceError:
+    """Return the error for a store that has no Raft log although replica selection needs it."""
+    return DamagedStoreError(
+        f"{path}: no Raft log was found, but it is needed to select a replica of each Region; "
+        "specify the store's data directory, which contains raft-engine/ or raft/"
+    )
+
+
+def open_stores(
+    options: Sequence[SourceOptions],
+    is_cancelled: Callable[[], bool] = lambda: False,
+    *,
+    chooses: bool,
+    allow_minority: bool = False,
+    elect: Elect | None = None,
+    jobs: int = 1,
+) -> LocalStores:
+    """Snapshot local stores and apply their Raft logs, with up to three attempts.
+
+    A running store can change between the snapshots of its KV store and of its Raft log. If its log
+    cannot be applied, that store is therefore opened again. See `LocalStores` for the parameters
+    and errors.
+    """
+    for attempt in range(ATTEMPTS):
+        stores = LocalStores(
+            options,
+            is_cancelled,
+            chooses=chooses,
+            allow_minority=allow_minority,
+            elect=elect,
+            jobs=jobs,
+        )
+        # A selection of replicas has made its own attempts.
+        if attempt == ATTEMPTS - 1 or stores.choices is not None or not stores.is_troubled:
+            break
+        stores.close()
+    return stores
+
+
+def open_source(options: SourceOptions) -> RaftSource:
+    """Open a single store and apply its Raft log, without replica selection.
+
+    If the store is running and its logs are inconsistent, retry with a new snapshot.
+    """
+    return open_stores([options], chooses=False).own[0]

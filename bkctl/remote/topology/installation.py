@@ -1,0 +1,214 @@
+"""Copy the single file to the hosts that do not have this version of bkctl."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from bkctl import __version__
+from bkctl.errors import UsageError
+from bkctl.process.shortage import os_error_reason
+from bkctl.process.single_file import SingleFile
+from bkctl.process.temp_space import mebibytes
+from bkctl.remote.topology.host_shell import HostShell
+from bkctl.remote.topology.single_files import find_single_files, search_directories
+from bkctl.remote.topology.topology_file import Host
+
+_HOME_ROOT = "~/.cache/bkctl/remote"
+_TEMPORARY_DIRS = ("/var/tmp", "/tmp")
+_MACHINES = ("x86_64", "aarch64")
+_CONCURRENT_COPIES = 8
+_PIECE_BYTES = 256 << 10
+# For steps that work at a low priority on a busy disk, or wait for a slow network.
+_SLOW_STEP_SECONDS = 900.0
+_RESERVE = 512 << 20
+# TiKV refuses writes when less than its reserved space is free, which by default is about this.
+_TIKV_RESERVE = 5 << 30
+_TIKV_RESERVE_SHARE = 0.05
+
+
+class Plan(Struct, frozen=True):
+    """The file for a host, and the ID of the SSH user there."""
+
+    file: SingleFile
+    user_id: str
+
+
+class _Root(Struct, frozen=True):
+    """A directory for copies. `may_be_memory` says whether a tmpfs is acceptable for it."""
+
+    path: str
+    may_be_memory: bool = True
+
+
+class _Content(Struct, frozen=True):
+    size: int
+    sha256: str
+
+
+class Installer:
+    """Brings bkctl to the hosts of one run. `inform` is called with a message before each copy."""
+
+    def __init__(self, work_dir: Path | None, inform: Callable[[str], None]) -> None:
+        self._work_dir, self._inform = work_dir, inform
+        self._contents: dict[Path, asyncio.Future[_Content]] = {}
+        self._copies = asyncio.Semaphore(_CONCURRENT_COPIES)
+
+    @functools.cached_property
+    def _files(self) -> dict[str, SingleFile]:
+        return find_single_files()
+
+    async def plan(self, host: Host, shell: HostShell, lack: str) -> Plan:
+        """Select the file for `host` without changing anything there.
+
+        Raise UsageError if no file runs there. `lack` says why the host needs one.
+        """
+        machine, user_id, missing, libc = _fields(await shell.call("describe"), 4)
+        file = self._files.get(machine)
+        by_hand = "Install bkctl there with pip"
+        if missing:
+            problem = f"it lacks programs that a copy needs: {missing}. Install them there"
+        elif machine not in _MACHINES:
+            problem = f"there is no single file for its architecture, {machine}. {by_hand}"
+        elif "musl" in libc:
+            problem = "it has musl, but bkctl needs glibc. Run bkctl there in a container"
+        elif file is None:
+            problem = (
+                f"this machine has no single file for {machine} to copy there. Build it with "
+                f"make rescue MACHINE={machine}, and put dist/bkctl-{__version__}-{machine} into "
+                f"{search_directories()[0]}"
+            )
+        elif (glibc := _glibc_version(libc)) is not None and glibc < file.glibc:
+            problem = (
+                f"its glibc {glibc[0]}.{glibc[1]} is too old for the single file, which needs "
+                f"{file.glibc[0]}.{file.glibc[1]}. Upgrade its operating system, or copy its "
+                "stores to another machine and use --db"
+            )
+        else:
+            return Plan(file, user_id)
+        raise UsageError(f"host {host}: {lack}, and {problem}")
+
+    async def install(self, host: Host, shell: HostShell, plan: Plan) -> None:
+        """Make an intact, unpacked copy the one that `shell` starts, and remove old copies.
+
+        Raise UsageError if no directory on the host can hold it.
+        """
+        file, roots = plan.file, self._roots(plan.user_id)
+        name = f"{file.version}-{file.machine}-{file.build}"
+        with_copy = [
+            root
+            for root in roots
+            if await shell.call("survey", root.path, name, file.machine, seconds=_SLOW_STEP_SECONDS)
+        ]
+        reasons = []
+        for root in dict.fromkeys(with_copy + roots):
+            build = f"{file.version}-{file.build}"
+            reason = await shell.call("enter", root.path, name, build, seconds=_SLOW_STEP_SECONDS)
+            if not reason:
+                reason = await self._complete(host, shell, file, root)
+                if not reason:
+                    return
+                await shell.call("discard", seconds=_SLOW_STEP_SECONDS)
+            reasons.append(f"{root.path}: {reason[:300]}")
+        raise UsageError(
+            f"host {host}: no directory there can hold a copy of bkctl ({'; '.join(reasons)}). "
+            "Free some space, specify a --work-dir that has space and allows programs to run, or "
+            "read the other hosts with --exclude-host"
+        )
+
+    def _roots(self, user_id: str) -> list[_Root]:
+        name = f"bkctl-remote-{user_id}"
+        chosen = [] if self._work_dir is None else [_Root(str(self._work_dir / name))]
+        temporary = [_Root(f"{each}/{name}", may_be_memory=False) for each in _TEMPORARY_DIRS]
+        return [_Root(_HOME_ROOT), *chosen, *temporary]
+
+    async def _complete(self, host: Host, shell: HostShell, file: SingleFile, root: _Root) -> str:
+        """Copy and unpack the file as far as needed. Return the reason for a failure, or ""."""
+        if file.path not in self._contents:
+            self._contents[file.path] = asyncio.ensure_future(asyncio.to_thread(_measure, file))
+        sha256, is_unpacked = _fields(await shell.call("examine", seconds=_SLOW_STEP_SECONDS), 2)
+        content = await self._contents[file.path]
+        is_intact = sha256 == content.sha256
+        needed = (0 if is_intact else content.size) + (0 if is_unpacked else file.unpacked_size)
+        data_dirs = (instance.data_dir for instance in host.instances)
+        reason = (
+            _lack_of_space(await shell.call("space", *data_dirs), needed, root) if needed else ""
+        )
+        if reason:
+            return reason
+        if not is_intact:
+            async with self._copies:
+                self._inform(
+                    f"copying bkctl {file.version} ({mebibytes(content.size)}) to {root.path} on "
+                    f"host {host}{', whose copy is damaged' if sha256 else ''}"
+                )
+                reason = await shell.call(
+                    "receive",
+                    content.size,
+                    content.sha256,
+                    data=_pieces(file, content.size),
+                    seconds=_SLOW_STEP_SECONDS,
+                )
+        return reason or await shell.call("unpack", seconds=_SLOW_STEP_SECONDS)
+
+
+def _fields(reply: str, count: int) -> list[str]:
+    return [field.strip() for field in (reply + "|" * count).split("|")[:count]]
+
+
+def _glibc_version(text: str) -> tuple[int, int] | None:
+    """Return the version in the output of getconf or ldd, or None if the host has neither."""
+    match = re.search(r"libc.* (\d+)\.(\d+)", text, re.IGNORECASE)
+    return None if match is None else (int(match[1]), int(match[2]))
+
+
+def _lack_of_space(reply: str, needed: int, root: _Root) -> str:
+    """Return why the file system that `reply` describes must not take `needed` bytes, or ""."""
+    *numbers, kind, is_shared = _fields(reply, 5)
+    if not all(map(str.isdecimal, numbers)):
+        return "its free space is unknown"
+    if kind in ("tmpfs", "ramfs") and not root.may_be_memory:
+        return f"a {kind}, which would take memory from TiKV"
+    block, free_blocks, blocks = map(int, numbers)
+    tikv_reserve = max(_TIKV_RESERVE, int(block * blocks * _TIKV_RESERVE_SHARE))
+    reserve = tikv_reserve if is_shared else _RESERVE
+    if block * free_blocks >= needed + reserve:
+        return ""
+    return (
+        f"{mebibytes(block * free_blocks)} free, but bkctl needs {mebibytes(needed)} and leaves "
+        f"{mebibytes(reserve)} free{' for TiKV' if is_shared else ''}"
+    )
+
+
+def _measure(file: SingleFile) -> _Content:
+    digest, size = hashlib.sha256(), 0
+    for piece in _read(file):
+        digest.update(piece)
+        size += len(piece)
+    return _Content(size, digest.hexdigest())
+
+
+def _pieces(file: SingleFile, size: int) -> Iterator[bytes]:
+    """Yield the file's content; raise UsageError if it no longer has `size` bytes."""
+    for piece in _read(file):
+        size -= len(piece)
+        if size < 0:
+            break
+        yield piece
+    if size:
+        raise UsageError(f"{file.path} changed while it was copied; run the command again")
+
+
+def _read(file: SingleFile) -> Iterator[bytes]:
+    try:
+        with file.path.open("rb") as stream:
+            while piece := stream.read(_PIECE_BYTES):
+                yield piece
+    except OSError as e:
+        raise UsageError(f"cannot read {file.path}: {os_error_reason(e)}") from None

@@ -1,0 +1,93 @@
+"""Select the TiKV instances of a topology whose stores are read.
+
+`tiup cluster scale-in` marks an instance `offline: true` at once, and the entry stays until `tiup
+cluster prune`. In between, PD first moves the store's replicas away, which can take hours. Until
+then they count for their Regions' quorums. Afterwards, the host may be gone or reinstalled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from msgspec import structs
+
+from bkctl.errors import UsageError
+from bkctl.remote.topology.topology_file import Host, Instance, Topology
+
+_MAX_NAMES_SHOWN = 20
+
+
+def select_instances(
+    topology: Topology,
+    excluded: Sequence[str],
+    draining: Callable[[], Collection[str]],
+    report: Callable[[str], None],
+) -> Topology:
+    """Return `topology` without the excluded and the offline instances, and report each of them.
+
+    `excluded` has the values of --exclude-host. `draining` returns the addresses of the scaled-in
+    stores that still have replicas, which are kept. Raise UsageError for an unknown name, or if no
+    instance is left.
+    """
+    pairs = [(host, instance) for host in topology.hosts for instance in host.instances]
+    unwanted = _excluded_names(topology, excluded)
+    reasons = {
+        (host, instance): "--exclude-host names it"
+        for host, instance in pairs
+        if unwanted & _names(host, instance)
+    }
+    offline = [pair for pair in pairs if pair[1].is_offline and pair not in reasons]
+    needed = draining() if offline else ()
+    for host, instance in offline:
+        if instance.advertised_address not in needed:
+            reasons[host, instance] = "it was scaled in (offline: true)"
+    if len(reasons) == len(pairs):
+        raise UsageError(
+            f"{topology.path}: every TiKV instance is excluded by --exclude-host or marked "
+            "offline: true, so there is no store to read; exclude fewer hosts"
+        )
+    for (_, instance), reason in reasons.items():
+        report(f"skipping TiKV {instance.address}, because {reason}")
+    hosts = (
+        structs.replace(
+            host, instances=tuple(each for each in host.instances if (host, each) not in reasons)
+        )
+        for host in topology.hosts
+    )
+    return structs.replace(topology, hosts=tuple(host for host in hosts if host.instances))
+
+
+def quorum_hint(listed: Topology, selected: Topology) -> str:
+    """Return what a refusal for a missing quorum adds about the skipped offline stores, or ""."""
+    kept = {each.address for host in selected.hosts for each in host.instances}
+    instances = (each for host in listed.hosts for each in host.instances)
+    skipped = [each.address for each in instances if each.is_offline and each.address not in kept]
+    if not skipped:
+        return ""
+    return (
+        f"TiKV {', '.join(skipped[:_MAX_NAMES_SHOWN])} was skipped as offline: true, but may still "
+        "have replicas if PD was down before it had moved them; to read it, remove that mark in a "
+        f"copy of {listed.path} and its directory, and pass the copy to --topology"
+    )
+
+
+def _excluded_names(topology: Topology, values: Sequence[str]) -> set[str]:
+    names = {name.strip().lower() for value in values for name in value.split(",")} - {""}
+    known = {
+        name for host in topology.hosts for each in host.instances for name in _names(host, each)
+    }
+    if unknown := sorted(names - known):
+        listed = [each.address for host in topology.hosts for each in host.instances]
+        more = ", ..." if len(listed) > _MAX_NAMES_SHOWN else ""
+        raise UsageError(
+            f"--exclude-host {unknown[0][:80]!a}: {topology.path} has no such TiKV host. Specify "
+            f"the HOST or HOST:PORT of one of {', '.join(listed[:_MAX_NAMES_SHOWN])}{more}"
+        )
+    return names
+
+
+def _names(host: Host, instance: Instance) -> set[str]:
+    """Return the names under which an instance or its host appears in TiUP and in messages."""
+    service_host = instance.address.rpartition(":")[0]
+    names = host.name, str(host), instance.address, service_host, service_host.strip("[]")
+    return {name.lower() for name in names}

@@ -1,0 +1,149 @@
+"""Log in to a store's host with SSH, after checking the host's key."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+from pathlib import Path
+from typing import Any
+
+import asyncssh
+from msgspec import Struct
+
+from bkctl.codec.saved_text import decode_text
+from bkctl.errors import BkctlError, UsageError
+from bkctl.process.files.small import read_small
+from bkctl.process.shortage import os_error_reason
+from bkctl.remote.topology.login import Login
+from bkctl.remote.topology.topology_file import Host
+
+_SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
+_MAX_FILE_BYTES = 16 << 20
+_CONNECT_SECONDS = 20
+_KEEPALIVE_SECONDS = 15
+
+
+class HostDownError(BkctlError):
+    """A host does not answer. A backup can continue without it if every Region has a quorum."""
+
+
+class SshClient(Struct, frozen=True):
+    """The login settings with their files loaded; `keys` is empty if no key was specified."""
+
+    login: Login
+    keys: tuple[asyncssh.SSHKeyPair, ...]
+    known_hosts: asyncssh.SSHKnownHosts
+
+    @classmethod
+    def load(cls, login: Login) -> SshClient:
+        """Read the private key and the known host keys; raise UsageError if a file is unusable."""
+        known_hosts = asyncssh.SSHKnownHosts()
+        system_files = [_SYSTEM_KNOWN_HOSTS] if login.known_hosts is None else []
+        for path in (login.known_hosts_file, *system_files):
+            if os.path.exists(path):
+                _load_known_hosts(path, known_hosts)
+        return cls(login, () if login.key is None else _load_key(login.key), known_hosts)
+
+    async def connect(self, host: Host) -> asyncssh.SSHClientConnection:
+        """Log in to `host`.
+
+        Raise HostDownError if it does not answer. Raise UsageError if its host key is not trusted,
+        or if it refuses the login.
+        """
+        host_keys = _HostKeyCheck(self, host)
+        identity: dict[str, Any] = {"client_keys": list(self.keys), "agent_path": None}
+        try:
+            return await asyncssh.connect(
+                host.name,
+                host.ssh_port,
+                username=self.login.user,
+                known_hosts=self.known_hosts,
+                client_factory=lambda: host_keys,
+                preferred_auth="publickey",
+                agent_forwarding=False,
+                gss_host=None,
+                connect_timeout=_CONNECT_SECONDS,
+                keepalive_interval=_KEEPALIVE_SECONDS,
+                **(identity if self.keys else {}),
+            )
+        except asyncssh.HostKeyNotVerifiable:
+            raise UsageError(f"host {host}{host_keys.shown_key}: {host_keys.refusal}") from None
+        except asyncssh.PermissionDenied:
+            key = self.login.key or "your default SSH keys"
+            raise UsageError(
+                f"host {host}: SSH refused the login of user {self.login.user} with {key}. Pass "
+                "the cluster's name from tiup cluster list to --topology to use TiUP's key, or "
+                "specify --ssh-user and --ssh-key"
+            ) from None
+        except (asyncssh.KeyExchangeFailed, ValueError) as e:  # ValueError: from ~/.ssh/config
+            raise UsageError(f"host {host}: cannot set up the SSH connection: {e}") from None
+        except (TimeoutError, asyncio.TimeoutError):
+            raise HostDownError(f"SSH does not answer within {_CONNECT_SECONDS} s") from None
+        except OSError as e:
+            reason = os.strerror(e.errno) if e.errno and e.errno > 0 else os_error_reason(e)
+            raise HostDownError(f"SSH cannot connect: {reason}") from None
+        except asyncssh.Error as e:
+            raise HostDownError(f"the SSH connection failed: {e.reason}") from None
+
+
+class _HostKeyCheck(asyncssh.SSHClient):
+    """Decides about a host key that is not among the known ones; `refusal` explains a rejection."""
+
+    def __init__(self, client: SshClient, host: Host) -> None:
+        self._client, self._host = client, host
+        self.shown_key = ""
+        self.refusal = "its SSH host key is revoked, or its host certificate is not trusted"
+
+    def validate_host_public_key(
+        self, host: str, addr: str, port: int, key: asyncssh.SSHKey
+    ) -> bool:
+        """Record and accept a new host's first key if the user allowed it; reject any other."""
+        login = self._client.login
+        file, self.shown_key = login.known_hosts_file, f" ({key.get_fingerprint()})"
+        pattern = host if port == 22 else f"[{host}]:{port}"
+        if any(self._client.known_hosts.match(host, addr, None if port == 22 else port)):
+            remove = shlex.join(["ssh-keygen", "-f", str(file), "-R", pattern])
+            self.refusal = (
+                f"its SSH host key differs from the one in {file}. If the host "
+                f"was reinstalled, skip it with --exclude-host, or remove the old key with: "
+                f"{remove}"
+            )
+            return False
+        if not login.accepts_new_hosts:
+            self.refusal = (
+                f"its SSH host key is not in {file}. Check the fingerprint, and "
+                "run the command once with --ssh-accept-new to record the key"
+            )
+            return False
+        try:
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+            with file.open("ab+") as known:
+                known.seek(max(0, known.tell() - 1))
+                separator = b"" if known.read(1) in (b"", b"\n") else b"\n"
+                known.write(separator + pattern.encode() + b" " + key.export_public_key())
+        except OSError as e:
+            self.refusal = f"cannot record its SSH host key in {file}: {os_error_reason(e)}"
+            return False
+        return True
+
+
+def _load_known_hosts(path: Path, known_hosts: asyncssh.SSHKnownHosts) -> None:
+    try:
+        known_hosts.load(decode_text(read_small(path, _MAX_FILE_BYTES)))
+    except OSError as e:
+        raise UsageError(f"cannot read the SSH host keys in {path}: {os_error_reason(e)}") from None
+    except ValueError as e:
+        raise UsageError(f"{path} is not a valid known_hosts file: {str(e)[:200]}") from None
+
+
+def _load_key(path: Path) -> tuple[asyncssh.SSHKeyPair, ...]:
+    try:
+        return tuple(asyncssh.load_keypairs([str(path)]))
+    except OSError as e:
+        raise UsageError(f"cannot read the SSH key {path}: {os_error_reason(e)}") from None
+    except ValueError as e:
+        raise UsageError(
+            f"cannot use the SSH key {path}: {e}. Specify a private key without a passphrase, or "
+            "add the key to ssh-agent and omit --ssh-key"
+        ) from None

@@ -1,0 +1,404 @@
+"""Plan the comparison of a backup with stores: the key ranges, and the store for each.
+
+With several stores, the source selects the store for each Region, as it does for a backup. Keys
+without a usable replica are reported as not compared, and do not count as differences.
+"""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.mvcc.format.lock_summary import LocksByKey
+from bkctl.raft.raft_apply.replica_status import raise_for_replay_errors
+from bkctl.raft.regions import ClusterRegions
+from bkctl.raft.stores import Stores
+from bkctl.regions.plan import make_plan, to_raw_key
+from bkctl.regions.region_map import is_before_end, whole_key_space
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
+from bkctl.repository.catalog.summary import parse_claim
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.model.key_lookup import KeyReasons
+from bkctl.source.model.request import RegionMapLoader, SourceRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan.assignment import Assignment
+from bkctl.source.stores import StoreSource
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.open_store import SourceOptions
+from bkctl.verify.against.backup_scope import backup_scope
+from bkctl.verify.against.chain_plan import Chain, ChainPlan
+from bkctl.verify.against.segments import ComparedRange, SnapshotSpec, split_into_segments
+from bkctl.verify.files.file import DEFAULT, WRITE
+from bkctl.verify.files.metadata import Description
+
+_Keys = tuple[bytes, bytes]
+_Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
+
+
+class Against(Struct, frozen=True):
+    """The options of `verify --against`: which stores to compare a backup with, and how.
+
+    - `source`, `others`: the first store, and further stores of the same cluster.
+    - `load_regions`: loads the list of Regions, which reveals key ranges that the backup
+      missed. Without it, only the key ranges of the backup's files are compared.
+    - `chooses`: pick one replica of each Region by the same rules as `bkctl backup`, and
+      compare with that replica. This is always done if there are several stores.
+    - `allow_minority`: accept Regions without a Raft quorum.
+    - `safe_point`: returns the GC safe point, or None if it is unknown.
+    """
+
+    source: SourceOptions
+    load_regions: RegionMapLoader | None = None
+    others: tuple[SourceOptions, ...] = ()
+    chooses: bool = False
+    allow_minority: bool = False
+    safe_point: Callable[[], int | None] = lambda: None
+    remote: Executor | None = None
+    """The executor that reads the stores on their own hosts, or None if they are local."""
+
+
+class Comparable(Struct, frozen=True):
+    """A key range of a backup, and the store to compare it with.
+
+    - `segment`: the key range and its backup files.
+    - `number`: the index of the store in the list of opened stores.
+    - `snapshot`: the time range and format of the store data to read.
+    - `trouble`: why no store has a usable replica of the range; empty if one has.
+    """
+
+    segment: ComparedRange
+    number: int
+    snapshot: SnapshotSpec
+    trouble: str = ""
+
+
+def source_request(against: Against, meta: BackupMeta, jobs: int) -> SourceRequest:
+    """Return the request for the stores as of the backup's end timestamp.
+
+    Raise UsageError if the data has timestamps but the backup has no end timestamp.
+    """
+    is_plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
+    if not meta.end_version and not is_plain:
+        raise UsageError(
+            "cannot compare this backup with a store: it has no backup timestamp (br does not "
+            "record one for RawKV backups). Run verify without --against"
+        )
+    family = _family_groups(meta)[0][0] if meta.is_raw_kv else DEFAULT
+    scope = Scope(meta.end_version, is_raw=meta.is_raw_kv, family=family)
+    # RawKV values are read in the backup's format, so the stores' configuration is not needed.
+    first, *others = (
+        replace(each, api_version=meta.api_version) if meta.is_raw_kv else each
+        for each in (against.source, *against.others)
+    )
+    return SourceRequest(
+        source=first,
+        others=tuple(others),
+        load_regions=against.load_regions or (lambda source: (whole_key_space(), [])),
+        scope=scope.of_version(meta.api_version),
+        chooses=against.chooses,
+        allow_minority=against.allow_minority,
+        allow_gaps=True,
+        jobs=jobs,
+    )
+
+
+def check_stores(source: StoreSource, meta: BackupMeta) -> Assignment | None:
+    """Check the open stores; return where their keys are intact, if one of several is damaged.
+
+    Raise CorruptionError if a Region's Raft log cannot be applied. If replicas are being selected,
+    such a Region is skipped instead.
+    """
+    if source.stores.regions is None:
+        raise_for_replay_errors(source.stores.replica_statuses)
+    source.stores.require(*(family for group in _family_groups(meta) for family in group))
+    return source.check(source.request.scope).regions.assignment if source.request.others else None
+
+
+def avoid_damage(parts: Iterable[Comparable], assignment: Assignment) -> Iterator[Comparable]:
+    """Split `parts`, so that keys are compared only with a replica that is current and undamaged.
+
+    Damage to a store must not be reported as a difference from the backup.
+    """
+    doubtful = assignment.doubtful
+    lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)
+    for part in parts:
+        whole = KeyRange(part.segment.start_key, part.segment.end_key)
+        pieces = [
+            (keys, replace(part, trouble=(lost.of([keys]) or uncertain.of([keys]))[0].reason))
+            for keys in doubtful.within(whole).ranges
+        ]
+        left = KeySet((whole,)) - doubtful.within(whole)
+        for number, moved in enumerate(assignment.moved):
+            own = left & moved.within(whole)
+            pieces += ((keys, replace(part, number=number, trouble="")) for keys in own.ranges)
+            left -= own
+        pieces += ((keys, part) for keys in left.ranges)
+        for keys, piece in sorted(pieces, key=lambda each: each[0].start_key):
+            segment = replace(part.segment, start_key=keys.start_key, end_key=keys.end_key)
+            yield replace(piece, segment=segment)
+
+
+def plan_comparison(
+    stores: Stores,
+    against: Against,
+    backup_dir: BackupDir,
+    meta: BackupMeta,
+    description: Description,
+    chain: Chain | None = None,
+) -> Iterator[Comparable]:
+    """Yield the key ranges in which to compare a backup with the stores.
+
+    The ranges of each column family are in key order. If `chain` is passed, the backup is compared
+    together with its base backups wherever the chain is intact. Elsewhere, only the changes in the
+    backup's own time range are compared.
+    """
+    report = description.report
+    plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
+    scope = backup_scope(backup_dir, meta, report)
+    for families in _family_groups(meta):
+        windows = list(_windows(backup_dir, meta, families[0]))
+        planned = _planned(stores, against, windows, report, plain)
+        if not meta.is_raw_kv or plain:
+            planned += _ranges_with_own_start_ts(report)
+        snapshot = SnapshotSpec(
+            meta.start_version,
+            meta.end_version,
+            meta.is_raw_kv,
+            families[0],
+            meta.api_version,
+        )
+        segments = _outside_chain(split_into_segments(planned, meta.files, families), chain)
+        parts = _single_backup_segments(segments, snapshot, report)
+        if chain is not None:
+            parts = itertools.chain(_chain_segments(chain, planned, families, snapshot), parts)
+        for segment, own in _in_scope(parts, scope):
+            if stores.regions is None:
+                yield Comparable(segment, 0, own)
+                continue
+            for part, number, problem in place_segment(segment, stores.regions, plain):
+                yield Comparable(part, number, own, problem)
+
+
+def _in_scope(parts: _Parts, scope: KeySet) -> _Parts:
+    """Yield the subranges of `parts` that are in the backup's `scope`."""
+    for segment, snapshot in parts:
+        for keys in scope.within(KeyRange(segment.start_key, segment.end_key)).ranges:
+            yield replace(segment, start_key=keys.start_key, end_key=keys.end_key), snapshot
+
+
+def _chain_segments(
+    chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
+) -> _Parts:
+    """Plan the comparison of a whole backup chain with a store.
+
+    Yield (key range, settings for reading that range from the store). The settings are based on
+    `snapshot`, but start at timestamp 0, because a chain also holds the data of its full backup.
+    """
+    decided = LocksByKey(chain.decided_locks)
+    for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
+        own = decided.within(segment.start_key, segment.end_key)
+        yield segment, replace(snapshot, start_ts=0, decided=own)
+
+
+def _single_backup_segments(
+    segments: Iterable[ComparedRange], snapshot: SnapshotSpec, report: Report | None
+) -> _Parts:
+    """Plan the comparison of one backup, without its base backups, with a store.
+
+    Yield (key range, settings for reading that range from the store). The settings are based on
+    `snapshot`. They make the store be read as the backup read it: from the same start timestamp,
+    and with the same decisions to commit or roll back locked transactions.
+    """
+    covered = sorted((report and report.covered) or (), key=_first_key)
+    decided = LocksByKey((report and report.decided_locks) or ())
+    for segment in segments:
+        start_ts = _range_start_ts(segment, snapshot.start_ts, covered)
+        if start_ts and snapshot.has_plain_keys:
+            continue  # without timestamps, unchanged data in the base cannot be identified
+        own = decided.within(segment.start_key, segment.end_key)
+        yield segment, replace(snapshot, start_ts=start_ts, decided=own)
+
+
+def _outside_chain(
+    segments: Iterable[ComparedRange], chain: Chain | None
+) -> Iterator[ComparedRange]:
+    """Yield the subranges of `segments` that the backup chain cannot restore completely."""
+    for segment in segments:
+        keys = KeyRange(segment.start_key, segment.end_key)
+        if chain is None:
+            yield segment
+        elif not chain.coverage.complete_keys.has(keys):
+            for left in (KeySet((keys,)) - chain.coverage.complete_keys.within(keys)).ranges:
+                yield replace(segment, start_key=left.start_key, end_key=left.end_key)
+
+
+def place_segment(
+    segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
+) -> Iterator[tuple[ComparedRange, int, str]]:
+    """Split a key range according to which store each Region must be compared with.
+
+    That is the store with the Region's selected replica, as recorded in `chosen`. Yield (subrange,
+    store index, problem) in key order, joining adjacent subranges of the same store. The problem is
+    a message if no store has a usable replica, and empty otherwise.
+    """
+    waiting: tuple[ComparedRange, int, str] | None = None
+    for (start_key, end_key), number, problem in _split_by_region(segment, chosen, is_raw):
+        part = replace(segment, start_key=start_key, end_key=end_key)
+        if waiting is not None and waiting[1:] == (number, problem):
+            waiting = replace(waiting[0], end_key=end_key), number, problem
+            continue
+        if waiting is not None:
+            yield waiting
+        waiting = part, number, problem
+    if waiting is not None:
+        yield waiting
+
+
+def _split_by_region(
+    segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
+) -> Iterator[tuple[_Keys, int, str]]:
+    """Split a key range at Region boundaries, and find the store to compare each Region with.
+
+    Yield ((start key, end key), store index, problem). The problem is a message if no store has a
+    usable replica, and empty otherwise.
+    """
+    at = segment.start_key
+    start, end = (
+        key if is_raw or not key else encode(key) for key in (segment.start_key, segment.end_key)
+    )
+    for region in chosen.region_map.within(start, end):
+        first = max(at, to_raw_key(region.start_key, is_raw))
+        if first > at:
+            yield (at, first), 0, _why_no_replica(chosen, at, first, is_raw)
+        is_last = is_before_end(end, region.end_key) if end else not region.end_key
+        range_end = segment.end_key if is_last else to_raw_key(region.end_key, is_raw)
+        refusal = chosen.refused.get(region.id)
+        problem = "" if refusal is None else f"region {region.id}: {refusal.message}"
+        yield (first, range_end), chosen.numbers.get(region.id, 0), problem
+        if is_last or range_end == segment.end_key:
+            return
+        at = range_end
+    yield (at, segment.end_key), 0, _why_no_replica(chosen, at, segment.end_key, is_raw)
+
+
+def _why_no_replica(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is_raw: bool) -> str:
+    for each in chosen.skipped:
+        if each.keys is None:
+            continue
+        first, range_end = (to_raw_key(key, is_raw) for key in each.keys)
+        if is_before_end(start_key, range_end) and is_before_end(first, end_key):
+            return f"region {each.region_id}: {each.reason}"
+    return "no available store has a Region for these keys"
+
+
+def not_compared_message(part: Comparable) -> str:
+    """Return the message that a key range was not compared, with the reason."""
+    keys = KeySet((KeyRange(part.segment.start_key, part.segment.end_key),))
+    return f"keys {keys} were not compared: {part.trouble}"
+
+
+def _planned(
+    stores: Stores,
+    against: Against,
+    windows: Sequence[_Keys],
+    report: Report | None,
+    is_raw: bool,
+) -> list[_Keys]:
+    """Return the ranges of user keys that a complete backup of the store would cover.
+
+    They are computed from the list of Regions. Return an empty list if that is not available.
+    """
+    if against.load_regions is None:
+        return []
+    covered = [
+        (each.keys.start_key, each.keys.end_key)
+        for each in (report.covered or () if report is not None else ())
+    ]
+    store_id: int | None = 0 if report is None else report.store_id
+    if stores.regions is None:
+        region_map, _ = against.load_regions(stores.first)
+        store_id = stores.ident.store_id if report is None else store_id
+        covered = []
+    else:
+        if len(stores.sources) > 1 and store_id:
+            # The backup has one store's Regions according to PD's map; only its report knows which.
+            return covered
+        region_map, store_id = stores.regions.region_map, None
+    planned = covered
+    for start_key, end_key in windows:
+        plan = make_plan(store_id or None, start_key, end_key, region_map, is_raw)
+        planned += [(brange.raw_start_key, brange.raw_end_key) for brange in plan.ranges]
+    return planned
+
+
+def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
+    """Return the key ranges that do not start at an incremental backup's overall `start_ts`.
+
+    For example, a range that the base backup missed is backed up in full, from timestamp 0.
+    """
+    if report is None or not report.start_ts:
+        return []
+    return [
+        (each.keys.start_key, each.keys.end_key)
+        for each in report.covered or ()
+        if each.start_ts != report.start_ts
+    ]
+
+
+def _range_start_ts(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
+    """Return the start timestamp that the backup used for the key range `segment`.
+
+    This is usually `start_ts`, that of the backup as a whole. It is 0 if the range was backed up in
+    full.
+    """
+    if segment.files:
+        own = segment.files[0].start_version
+        # Differences from the base may have any timestamp; without the base, use the time range.
+        return start_ts if own == ANY_TIME else own
+    number = bisect_right(covered, segment.start_key, key=_first_key) - 1
+    if number >= 0 and segment.start_key in KeySet((covered[number].keys,)):
+        return covered[number].start_ts
+    return start_ts
+
+
+def _first_key(covered: CoveredKeys) -> bytes:
+    return covered.keys.start_key
+
+
+def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
+    """Return the groups of column families to compare with the store, one group at a time.
+
+    Transactional data has one group, (write, default). For RawKV, each CF is its own group.
+    """
+    if not meta.is_raw_kv:
+        return [(WRITE, DEFAULT)]
+    named = {raw_range.cf for raw_range in meta.raw_ranges} | {file.cf for file in meta.files}
+    return [(family,) for family in sorted(named) or (DEFAULT,)]
+
+
+def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys]:
+    """Return the ranges of user keys that the user asked to back up, as (start, end) pairs.
+
+    If the backup does not record them, return one range that covers all keys.
+    """
+    if meta.raw_ranges:
+        return [
+            (raw_range.start_key, raw_range.end_key)
+            for raw_range in meta.raw_ranges
+            if raw_range.cf == family
+        ]
+    try:
+        claim = parse_claim(backup_dir.read_claim())
+    except CorruptionError:
+        claim = None
+    window = claim.window if claim is not None else None
+    return [(b"", b"") if window is None else (window.start_key, window.end_key)]

@@ -1,0 +1,163 @@
+"""Name the keys in which a replayed log differs, and decide which a restore would get wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.schema.table_names import TableNames
+from bkctl.tidb.tablecodec import TablePart, hash_range
+from bkctl.verify.against.replay_differences import Example, Fault, Group, ReplayCounts, Tally
+from bkctl.verify.against.replay_plan import Replayed
+from bkctl.verify.against.replay_report import Cause, Handled, ReplayFinding, Subject
+
+# Finding a cause reads parts of the log again.
+_MOST_EXPLAINED = 200
+_COLUMN_FIELDS = ("id", "name", "default", "origin_default", "generated_expr_string")
+_TYPE_FIELDS = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems")
+
+
+class Judge:
+    """Judges the differences between `replayed` and a later side that has `tables`."""
+
+    def __init__(self, replayed: Replayed, tables: Sequence[TableInfo]) -> None:
+        self._replayed, self._tables = replayed, tables
+        self.names = TableNames.of([*replayed.base_tables, *tables])
+        self.handled: dict[Handled, dict[str, None]] = {}
+
+    def note_omitted(self, expected: KeySet) -> None:
+        """List the tables that were not compared, because they are dropped or not in the base."""
+        ids = {each for table in self._tables for each in table.physical_ids}
+        ids |= {each for table in self._replayed.tables for each in table.physical_ids}
+        for table in self._replayed.base_tables:
+            for number, name in table.physical_names.items():
+                if number not in ids and (number == table.id or table.id in ids):
+                    self._note(Handled.DROPPED, name)
+        for table in self._tables:
+            if not table.database.is_system and keys_of_ids(table.physical_ids) - expected:
+                self._note(Handled.NOT_IN_BASE, table.full_name)
+
+    def changed_definitions(self, expected: KeySet, *, has_all_tables: bool) -> ReplayCounts:
+        """Compare the tables' definitions, for a later backup that has no meta keys."""
+        ours = {each.id: each for each in self._replayed.tables}
+        found = ReplayCounts()
+
+        def add(table: TableInfo, fault: Fault) -> None:
+            found.groups[Group(table.id, 0, True)] = _one_key(_definition_key(table), fault)
+
+        for table in self._tables:
+            restored = ours.pop(table.id, None)
+            if table.database.is_system or not expected & keys_of_ids([table.id]):
+                continue
+            if restored is None:
+                add(table, Fault.MISSING)
+            elif _outline(restored) != _outline(table):
+                add(table, Fault.WRONG)
+        in_base = {each.id for each in self._replayed.base_tables}
+        for table in ours.values() if has_all_tables else ():
+            if table.database.is_system or _document(table).get("state") != PUBLIC:
+                continue
+            if table.id in in_base or self._replayed.has_meta_keys:
+                self.names.add(table)
+                add(table, Fault.EXTRA)
+            else:
+                # br does not record its --filter, which may exclude the table from both backups.
+                self._note(Handled.IN_NEITHER, table.full_name)
+        return found
+
+    def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
+        """Find the definitions of a base without meta keys that only the log fails to delete."""
+        found, replayed = ReplayCounts(), self._replayed
+        if replayed.has_meta_keys:
+            return found
+        later = set(map(_definition_key, self._tables))
+        in_base = {_definition_key(each): each.packed for each in replayed.base_tables}
+        for table in replayed.tables:
+            key = _definition_key(table)
+            if key not in later and key in compared and in_base.get(key) == table.packed:
+                found.groups[Group(table.id, 0, True)] = _one_key(key, Fault.EXTRA)
+        return found
+
+    def findings(self, tallies: dict[Group, Tally], *, explains: bool) -> list[ReplayFinding]:
+        """Return those differences that a restore does not handle, users' tables first."""
+        system = {e for t in self._tables if t.database.is_system for e in t.physical_ids}
+        groups = sorted(
+            self._wrong_groups(tallies),
+            key=lambda each: (not each.table_id or each.table_id in system, each.is_meta, each),
+        )
+        return [
+            self._finding(each, tallies[each], explains and number < _MOST_EXPLAINED)
+            for number, each in enumerate(groups)
+        ]
+
+    def _wrong_groups(self, groups: Iterable[Group]) -> Iterator[Group]:
+        current = TableNames.of(self._tables)
+        rebuilt: KeySet | None = None
+        for group in groups:
+            if not group.index_id or group.table_id not in current.tables:
+                yield group
+                continue
+            table = current.tables[group.table_id]
+            index = current.indexes.get((group.table_id, group.index_id))
+            if index is None:
+                self._note(Handled.UNUSED_INDEX, table)
+                continue
+            if rebuilt is None:
+                gaps = self._replayed.gaps.indexes()
+                rebuilt = KeySet.of(keys for gap in gaps for keys in gap.keys.ranges)
+            part = TablePart(group.table_id, group.index_id)
+            if rebuilt.has(KeyRange(part.prefix, part.end)):
+                self._note(Handled.REBUILT, f"{index} of {table}")
+            else:
+                yield group
+
+    def _note(self, reason: Handled, name: str) -> None:
+        self.handled.setdefault(reason, {})[name] = None
+
+    def _finding(self, group: Group, tally: Tally, explains: bool) -> ReplayFinding:
+        if group.is_meta:
+            subject = Subject.SCHEMA if group.table_id else Subject.META
+        else:
+            subject = Subject.INDEX if group.index_id else Subject.ROWS
+        table = self.names.tables.get(group.table_id, "")
+        index = self.names.indexes.get((group.table_id, group.index_id), "")
+        cause, evidence = Cause.UNKNOWN, ""
+        if tally.last_ts:
+            is_older = tally.last_ts <= self._replayed.log.start_ts
+            cause = Cause.BEFORE_BASE if is_older else Cause.NOT_LOGGED
+        if explains and table and not group.is_meta:
+            gaps = self._replayed.gaps
+            if loads := gaps.loads(group.table_id):
+                cause, evidence = Cause.IMPORT, loads[0].evidence
+            elif evidence := gaps.excluded(group.table_id):
+                cause = Cause.FILTER
+        return ReplayFinding(subject, group.table_id, table, index, tally, cause, evidence)
+
+
+def _definition_key(table: TableInfo) -> bytes:
+    return hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
+
+
+def _one_key(key: bytes, fault: Fault) -> Tally:
+    return Tally({fault: 1}, [Example(key, fault, 0)])
+
+
+def _document(table: TableInfo) -> Document:
+    """Parse a definition without keeping it, because there can be 100,000s."""
+    return replace(table).document
+
+
+def _outline(table: TableInfo) -> object:
+    """Return the parts of a definition that every version of br copies unchanged."""
+    columns = [
+        [column.get(each) for each in _COLUMN_FIELDS]
+        + [kind.get(each) for each in _TYPE_FIELDS if isinstance(kind := column.get("type"), dict)]
+        for column in objects_in(_document(table), "cols")
+        if column.get("state") == PUBLIC
+    ]
+    return table.full_name, table.partitions, table.indexes, columns

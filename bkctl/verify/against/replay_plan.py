@@ -1,0 +1,203 @@
+"""Choose the backups that a log is checked with, and the keys that are compared."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.errors import UsageError
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.base import usable_bases
+from bkctl.pitr.log.schemas import has_meta_keys
+from bkctl.pitr.replay.backup import LOGGED_KEYS, META_KEYS, check_base
+from bkctl.pitr.replay.gaps import Base, GapFinder
+from bkctl.pitr.replay.schemas import schemas_after
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.value_cursor import ChainValues
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.verify.against.segments import ComparedRange
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+# Each piece searches the log's index, and reads the parts at its ends again.
+_MOST_PIECES, _PIECES_PER_WORKER = 2048, 4
+_LEAST_BYTES, _USUAL_BYTES = 8 << 20, 256 << 20
+
+
+def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
+    """Return the backups whose data the log reaches, best first.
+
+    The best is the newest of the entire cluster that ends within the log. Of those that end later,
+    the log reaches only the recovery point.
+    """
+    end_ts = log.range.end_ts
+    found = (each for each in usable_bases(catalog, log) if each.facts.reach <= end_ts)
+    return sorted(
+        found,
+        key=lambda each: (
+            each.facts.scope.is_unlimited,
+            (each.facts.end_ts or 0) <= end_ts,
+            each.as_of,
+            each.created,
+        ),
+        reverse=True,
+    )
+
+
+def bases_before(
+    catalog: Catalog, log: LogBackup, ts: int, later: BackupSummary | None
+) -> list[BackupSummary]:
+    """Return the backups that end in the log and before `ts`, best first.
+
+    The best is the newest intact one with the keys of `later`, or of the whole cluster without it.
+    """
+
+    def has_all_keys(backup: BackupSummary) -> bool:
+        facts = backup.facts
+        if later is None:
+            return facts.scope.is_unlimited
+        is_other_store = facts.store_id and later.facts.store_id not in (None, facts.store_id)
+        return not is_other_store and (facts.scope.is_unlimited or _is_alike(backup, later))
+
+    found = (each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) < ts)
+    return sorted(
+        found,
+        key=lambda each: (has_all_keys(each), not catalog.chains.problem(each), each.facts.end_ts),
+        reverse=True,
+    )
+
+
+def _is_alike(one: BackupSummary, other: BackupSummary) -> bool:
+    ours, theirs = one.facts.scope, other.facts.scope
+    if ours.tables is None or theirs.tables is None:
+        return ours == theirs
+    ids = ours.tables.physical_ids, theirs.tables.physical_ids
+    return ours.tables.database_keys == theirs.tables.database_keys and bool(ids[0] & ids[1])
+
+
+def open_backups(
+    storage: Storage, catalog: Catalog, backup: BackupSummary, cipher: Cipher | None
+) -> ChainReader:
+    """Open the chain of `backup`. Raise UsageError if a base backup or the key is missing."""
+    chain = load_chain(storage, catalog.chains.chain_of(backup))
+    for each in chain.backups:
+        check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
+    return ChainReader(chain, cipher)
+
+
+class Replayed:
+    """A base backup and the log after it, up to `end_ts`. It must be closed.
+
+    Raise UsageError if a restore would not accept the base.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        base: ChainReader,
+        log: LogBackup,
+        end_ts: int,
+        work_dir: Path | None,
+    ) -> None:
+        self._storage, self.base = storage, base
+        since = check_base(base, log, end_ts)
+        self.log = LogWindow(log.needed_through(end_ts), since, end_ts, work_dir)
+        self._values = ChainValues(storage, base)
+
+    def close(self) -> None:
+        self._values.close()
+
+    @cached_property
+    def base_tables(self) -> list[TableInfo]:
+        return self.base.tables()
+
+    @cached_property
+    def has_meta_keys(self) -> bool:
+        """Whether the base has TiDB's meta keys, or is of a store without any."""
+        return has_meta_keys(self.base) or not self.base_tables
+
+    @cached_property
+    def tables(self) -> list[TableInfo]:
+        """The tables that a restore would create."""
+        return list(schemas_after(self.base, self._br_tables, self.log).all_tables())
+
+    @property
+    def _br_tables(self) -> Sequence[TableInfo]:
+        return () if self.has_meta_keys else self.base_tables
+
+    @cached_property
+    def gaps(self) -> GapFinder:
+        """What a restore knows about data that the log lacks."""
+        base = Base(self._storage, self.base, self._values, lambda _: self.tables, self._br_tables)
+        return GapFinder(self.log, base)
+
+    def expected(self, tables: Sequence[TableInfo]) -> KeySet:
+        """Return the keys of those later `tables` that a restore from this base must get right.
+
+        Without tables, the data is not TiDB's, and all keys that a log observes are returned.
+        """
+        in_base = self.base.coverage.complete_keys
+        if not tables:
+            return LOGGED_KEYS & in_base
+        wanted = _keys_of(tables)
+        known = in_base
+        if wanted - in_base:
+            known |= self._created(tables)
+        return (wanted & known) | META_KEYS
+
+    def _created(self, tables: Sequence[TableInfo]) -> KeySet:
+        """Return the keys of the tables that the log alone must have.
+
+        The log may have lost the DDL that shows which these are. But TiDB allocates IDs in
+        ascending order, so a backup of a whole cluster has each user table that is not newer.
+        """
+        last = self.base.chain.backups[-1]
+        scope = self.base.chain.summary(last).facts.scope
+        is_of_cluster = not self.has_meta_keys and scope.is_unlimited
+        of_users = _keys_of(each for each in tables if not each.database.is_system)
+        new = self.gaps.new_keys(self.base.coverage.complete_keys)
+        return new | (of_users if is_of_cluster else NO_KEYS)
+
+
+def _keys_of(tables: Iterable[TableInfo]) -> KeySet:
+    return keys_of_ids(each for table in tables for each in table.physical_ids)
+
+
+def split_keys(keys: KeySet, files: Iterable[BackupFile], jobs: int) -> Iterator[ComparedRange]:
+    """Split `keys`, which are bounded, into pieces that have similar sizes in `files`."""
+    ordered = sorted(
+        (each for each in files if keys.meets(each.keys)), key=lambda each: each.start_key
+    )
+    total = sum(each.size for each in ordered)
+    share = min(_USUAL_BYTES, total // (jobs * _PIECES_PER_WORKER))
+    wanted = max(_LEAST_BYTES, share, total // _MOST_PIECES)
+    starts, groups, size = [b""], [list[BackupFile]()], 0
+    for file in ordered:
+        if size >= wanted and file.start_key > starts[-1]:
+            starts.append(file.start_key)
+            groups.append([])
+            size = 0
+        groups[-1].append(file)
+        size += file.size
+    for bounds, group in zip(pairwise([*starts, b""]), groups, strict=True):
+        if own := keys.within(KeyRange(*bounds)).ranges:
+            yield ComparedRange(own[0].start_key, own[-1].end_key, tuple(group))
+
+
+def require_overlap(keys: KeySet, base: ChainReader, later: str) -> None:
+    """Raise UsageError if there are no table keys to compare."""
+    if not keys - META_KEYS:
+        raise UsageError(f"backup {base.backups[-1]} and {later} have no table in common")

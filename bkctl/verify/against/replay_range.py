@@ -1,0 +1,142 @@
+"""Compare a base backup plus a log with a later backup or a store, in one key range.
+
+Nothing is restored. The only temporary data is the sorted log of the range, if it exceeds the
+sorter's memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import copy
+from itertools import zip_longest
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.damage import LogSalvage
+from bkctl.pitr.log.keys import LogKeys
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.regions.plan import to_data_bounds
+from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.file_batches import pairs_of_records
+from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.db.database import Database
+from bkctl.verify.against.replay_differences import Certainty, ReplayCounts, count_differences
+from bkctl.verify.files.file import Advance
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.pitr.log.versions import LogVersion
+
+
+class ReplaySpec(Struct, frozen=True):
+    """The inputs of one comparison, which `token` identifies.
+
+    - `base`, `later`: the names of the chains' backups. `later` is empty for stores.
+    - `start_ts`, `end_ts`: the log's commits in this time range are applied.
+    """
+
+    token: str
+    base: tuple[str, ...]
+    later: tuple[str, ...]
+    start_ts: int
+    end_ts: int
+    cipher: Cipher | None
+    log_keys: LogKeys
+    work_dir: Path | None
+
+
+class ReplayReader:
+    """The chains and the log of a comparison, which a worker opens once. It must be closed."""
+
+    def __init__(self, spec: ReplaySpec, repository: StorageSpec, log: StorageSpec) -> None:
+        self.spec = spec
+        self._storages = storage, log_storage = open_storage(repository), open_storage(log)
+        self._base = ChainReader(load_chain(storage, spec.base), spec.cipher)
+        self._later = spec.later and ChainReader(load_chain(storage, spec.later), spec.cipher)
+        opened = open_log(log_storage, spec.log_keys)
+        self._log = LogWindow(opened, spec.start_ts, spec.end_ts, spec.work_dir)
+
+    def salvaging(self) -> ReplayReader:
+        """Return a view that applies what remains of a damaged log."""
+        view = copy(self)
+        view._log = replace(self._log, log=self._log.log.salvaging(LogSalvage()))
+        return view
+
+    def close(self) -> None:
+        for each in self._storages:
+            each.close()
+
+    def compare_with_backup(
+        self, keys: KeySet, certainty: Certainty, advance: Advance
+    ) -> ReplayCounts:
+        """Compare `keys` with the later chain."""
+        later = self._later
+        assert isinstance(later, ChainReader)
+        if self._has_same_changes(later, keys, advance):
+            return ReplayCounts()
+        return self._compare(keys, _batches(later, keys), certainty, advance)
+
+    def compare_with_store(
+        self, database: Database, keys: KeySet, certainty: Certainty, advance: Advance
+    ) -> ReplayCounts:
+        """Compare `keys` with a store. Locks do not matter, because the log has only commits."""
+        newest_ts = 0
+
+        def stored() -> Iterator[PairBatch]:
+            nonlocal newest_ts
+            for each in keys.ranges:
+                bounds = to_data_bounds(each.start_key, each.end_key, False)
+                scanner = EntryScanner(database, *bounds, 0, self.spec.end_ts, self.spec.start_ts)
+                yield from pairs_of_records(scanner.shown(), scanner.long_values.fetch)
+                newest_ts = max(newest_ts, scanner.newest_ts)
+
+        found = self._compare(keys, stored(), certainty, advance)
+        found.newest_ts = newest_ts
+        return found
+
+    def _compare(
+        self, keys: KeySet, later: Iterator[PairBatch], certainty: Certainty, advance: Advance
+    ) -> ReplayCounts:
+        logged = (Version(each.key, each.value, each.commit_ts) for each in self._logged(keys))
+        base = _batches(self._base, keys)
+        return count_differences(base, in_batches(logged), later, certainty, advance)
+
+    def _logged(self, keys: KeySet) -> Iterator[LogVersion]:
+        ranges = iter(keys.ranges)
+        current = next(ranges)
+        for version in self._log.newest(current.start_key, keys.ranges[-1].end_key):
+            while version.key >= current.end_key:
+                current = next(ranges)
+            if version.key >= current.start_key:
+                yield version
+
+    def _has_same_changes(self, later: ChainReader, keys: KeySet, advance: Advance) -> bool:
+        """Return whether `later` only adds the log's changes to the base, which is then not read.
+
+        This makes the check of an incremental backup cost as much as its changes.
+        """
+        last = len(self._base.backups) - 1
+        if later.backups[: last + 1] != self._base.backups:
+            return False
+        if not all(map(later.coverage.usable[last].has, keys.ranges)):
+            return False
+        changes = (pair for each in keys.ranges for pair in later.versions_after(last, each))
+        logged = ((each.key, each.value) for each in self._logged(keys))
+        for ours, theirs in zip_longest(logged, changes):
+            if ours != theirs:
+                return False
+            advance(0, 0)
+        return True
+
+
+def _batches(chain: ChainReader, keys: KeySet) -> Iterator[PairBatch]:
+    for each in keys.ranges:
+        yield from chain.batches(each.start_key, each.end_key)

@@ -1,0 +1,81 @@
+"""Define the result of comparing a base backup plus a log with a later backup or with stores."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from msgspec import Struct
+
+from bkctl.tidb.schema.table_names import TableNames
+from bkctl.verify.against.replay_differences import Tally
+
+
+class Subject(str, Enum):
+    """The kind of keys that differ. `SCHEMA` is a table's definition or its ID counters."""
+
+    ROWS = "rows"
+    INDEX = "index"
+    SCHEMA = "schema"
+    META = "meta_keys"
+
+
+class Cause(str, Enum):
+    """Why a base plus a log lacks data."""
+
+    NOT_LOGGED = "not_logged"
+    FILTER = "filter"
+    IMPORT = "import"
+    BEFORE_BASE = "before_base"
+    UNKNOWN = "unknown"
+
+
+class ReplayFinding(Struct, frozen=True):
+    """Keys that a point-in-time restore would get wrong or refuse.
+
+    `table` is `db.table` or `db.table/partition`, or empty if the keys have no named table.
+    `evidence` is what the log itself says about the cause.
+    """
+
+    subject: Subject
+    table_id: int
+    table: str
+    index: str
+    tally: Tally
+    cause: Cause
+    evidence: str = ""
+
+
+class Handled(str, Enum):
+    """Why a table or index is no finding, although it may differ."""
+
+    REBUILT = "rebuilt_index"
+    UNUSED_INDEX = "unused_index"
+    DROPPED = "dropped_table"
+    NOT_IN_BASE = "not_in_base"
+    IN_NEITHER = "in_neither_backup"
+
+
+class LogComparison(Struct, frozen=True):
+    """The result of comparing the backup `base` plus a log with the backup `later`, or with stores.
+
+    - `keys`: the keys that were read on the later side.
+    - `handled`: the names of the tables and indexes that are no finding, by reason.
+    - `undecided`: the differing keys whose state at `end_ts` the later side cannot prove.
+    - `is_complete`: whether all key ranges could be read.
+    - `names`: the tables, by which keys are shown.
+    """
+
+    base: str
+    later: str | None
+    start_ts: int
+    end_ts: int
+    keys: int
+    findings: tuple[ReplayFinding, ...]
+    handled: dict[Handled, list[str]]
+    undecided: tuple[ReplayFinding, ...]
+    is_complete: bool
+    names: TableNames
+
+    @property
+    def differing_keys(self) -> int:
+        return sum(each.tally.total for each in self.findings)

@@ -1,0 +1,380 @@
+"""Check a log against later backups and stores: choose them, and run the comparison on workers."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.tso import IN_FLIGHT, format_ts
+from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.damage import LogSalvage
+from bkctl.pitr.log.keys import LogKeys
+from bkctl.pitr.log.schemas import has_meta_keys
+from bkctl.pitr.replay.backup import META_KEYS
+from bkctl.process.events import Listener
+from bkctl.remote.topology.backup_hosts import chain_samples
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.source.model.context import RunContext
+from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.source.plan.recovery_point import last_active_ts
+from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
+from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.verify.against.comparison_plan import (
+    Against,
+    Comparable,
+    avoid_damage,
+    check_stores,
+    not_compared_message,
+    place_segment,
+    source_request,
+)
+from bkctl.verify.against.replay_differences import Certainty, ReplayCounts
+from bkctl.verify.against.replay_findings import Judge
+from bkctl.verify.against.replay_plan import (
+    Replayed,
+    bases_before,
+    later_backups,
+    open_backups,
+    require_overlap,
+    split_keys,
+)
+from bkctl.verify.against.replay_range import ReplaySpec
+from bkctl.verify.against.replay_report import LogComparison
+from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
+from bkctl.verify.dispatcher import StoreReads, VerifyRun
+from bkctl.verify.files.file import Finding
+from bkctl.verify.messages import JobResult, ReplayJob
+from bkctl.verify.remote import RemoteComparisons
+from bkctl.verify.result import Verification
+from bkctl.verify.workers import VerifyWorkers
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.source.dispatch.executor import Workers
+
+
+class LogRequest(Struct, frozen=True):
+    """A log, the repository with its backups, and the means to read both.
+
+    `store_id` limits the choice of backups to one store.
+    """
+
+    repository: StorageSpec
+    log: StorageSpec
+    cipher: Cipher | None
+    log_keys: LogKeys
+    store_id: int | None
+    work_dir: Path | None
+    listener: Callable[[], Listener]
+    notify: Callable[[str], None]
+
+
+class _NoPairError(UsageError):
+    """The log does not lead from any backup to the later side."""
+
+
+class LogComparer:
+    """Adds comparisons to `found`, the verification of a log's files.
+
+    A comparison that cannot be made, for lack of backups or keys, adds a notice.
+    """
+
+    def __init__(self, request: LogRequest, workers: VerifyWorkers, found: Verification) -> None:
+        self._request, self._workers, self.found = request, workers, found
+        self._is_known_damaged, self._salvage = bool(found.damages), LogSalvage()
+        with contextlib.ExitStack() as stack:
+            self._storage = stack.enter_context(open_storage(request.repository))
+            storage = stack.enter_context(open_storage(request.log))
+            self._log = open_log(storage, request.log_keys).salvaging(self._salvage)
+            catalog = read_catalog(self._storage)
+            self._catalog = catalog.of_store(request.store_id) if request.store_id else catalog
+            self._open = stack.pop_all()
+
+    def close(self) -> None:
+        self._open.close()
+
+    def with_backups(self, names: Sequence[str] | None, *, is_optional: bool) -> None:
+        """Compare with each named backup, with the newest if `names` is empty, or else with all.
+
+        With `is_optional`, it is not worth a notice if the log leads to none of them.
+        """
+        usable = {each.name: each for each in later_backups(self._catalog, self._log)}
+        before = self.found
+        unpaired = (_NoPairError,) if is_optional or not names else ()
+        for name in sorted(usable) if names is None else names or usable:
+            with self._reporting(f"backup {name}"), contextlib.suppress(*unpaired):
+                if name not in usable:
+                    raise _NoPairError(
+                        "that is not a complete transactional backup of the log's cluster that "
+                        "ends within its time range"
+                    )
+                self._with_backup(usable[name])
+            if names is not None and not names and self.found is not before:
+                break
+        if self.found is before and not is_optional:
+            notice = (
+                "the log was not compared with a later backup, because it spans no two backups of "
+                "its cluster; take another backup, or compare it with the stores by --against"
+            )
+            self.found = _with_remarks(self.found, notices=[notice])
+
+    def with_stores(self, against: Against, base: str | None, known: ReplicaCheck | None) -> None:
+        """Compare with stores, from the backup `base` or the newest one that fits.
+
+        `known` is the comparison of their replicas, if it was made.
+        """
+        with self._reporting("the stores"):
+            request = self._request
+            executor = against.remote or LocalExecutor(self._workers.pool, self._workers.jobs)
+            context = RunContext(executor, request.listener(), lambda: False, request.notify)
+            end_ts = self._log.range.end_ts
+            with self._replayed(self._bases(end_ts, base), end_ts) as replayed:
+                meta = replace(replayed.base.newest[1], end_version=end_ts)
+            wanted = source_request(against, meta, self._workers.jobs).with_replicas(known)
+            compare = partial(self._with_open_stores, against, base, meta)
+            with opened_stores(wanted, context, compare) as found:
+                self.found = found
+
+    def _with_backup(self, backup: BackupSummary) -> None:
+        end_ts = min(backup.facts.end_ts or 0, self._log.range.end_ts)
+        bases = bases_before(self._catalog, self._log, end_ts, backup)
+        with self._replayed(bases, end_ts) as replayed:
+            later = open_backups(self._storage, self._catalog, backup, self._request.cipher)
+            tables, coverage = later.tables(), later.coverage
+            expected = replayed.expected(tables)
+            keys, judge = expected & coverage.complete_keys, Judge(replayed, tables)
+            counts = ReplayCounts()
+            if tables and not has_meta_keys(later):
+                keys -= META_KEYS
+                is_whole = backup.facts.scope.is_unlimited
+                counts = judge.changed_definitions(expected, has_all_tables=is_whole)
+            elif end_ts == later.end_ts:
+                counts = judge.undeleted_definitions(keys)
+            require_overlap(keys, replayed.base, f"backup {backup.name}")
+            sure = keys & coverage.through.keys
+            certainty = replace(
+                _certainty(replayed, coverage.through.least(sure) or end_ts),
+                unsure=keys - sure,
+                forgets=end_ts < later.end_ts,
+            )
+            spec = self._spec(replayed, later.backups)
+            hosts = self._hosts_reaching(replayed.base, later)
+            count = self._workers.jobs if hosts is None else hosts.jobs_in(0)
+            pieces = split_keys(keys, later.files, count)
+            jobs = [self._job(n, spec, each, keys, certainty) for n, each in enumerate(pieces)]
+            listener = self._request.listener()
+            results = self._workers.run(jobs, later.newest[1], listener, hosts=hosts)
+            judge.note_omitted(expected | (ALL_KEYS - coverage.complete_keys))
+            self.found = self._with_results(replayed, backup.name, judge, results, counts)
+
+    def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
+        backups = chain_samples(backup for each in readers for backup in each.chain.backups)
+        request = self._request
+        return self._workers.hosts_reaching(
+            (request.repository, backups), (request.log, [META_NAME])
+        )
+
+    def _with_open_stores(
+        self, against: Against, base: str | None, meta: BackupMeta, source: StoreSource
+    ) -> Verification:
+        """Compare at the newest time that the log and the stores have.
+
+        The file times of a copied store say nothing. So if the log turns out to have commits that
+        are later than all of the stores', the comparison is repeated for the stores' last commit.
+        """
+        stores = source.stores
+        if not self._log.is_of_cluster(stores.ident.cluster_id):
+            raise UsageError(f"the stores are of another cluster, {stores.ident.cluster_id}")
+        active_ts = min(last_active_ts(each, source.start_time) for each in stores.sources)
+        found, counts = self._with_stores_at(against, base, meta, source, active_ts)
+        if 0 < counts.newest_ts < min(active_ts, counts.ahead_ts + IN_FLIGHT):
+            return self._with_stores_at(against, base, meta, source, counts.newest_ts)[0]
+        return found
+
+    def _with_stores_at(
+        self,
+        against: Against,
+        base: str | None,
+        meta: BackupMeta,
+        source: StoreSource,
+        active_ts: int,
+    ) -> tuple[Verification, ReplayCounts]:
+        assignment, stores = check_stores(source, meta), source.stores
+        end_ts = min(self._log.range.end_ts, active_ts)
+        is_collected = (against.safe_point() or stored_safe_point(stores) or 0) > end_ts
+        with self._replayed(self._bases(end_ts, base), end_ts) as replayed:
+            schemas = SchemaReader(partial(latest_pairs, stores.sources, ts=end_ts))
+            tables = ([] if is_collected else list(schemas.all_tables())) or replayed.tables
+            keys, judge = replayed.expected(tables), Judge(replayed, tables)
+            require_overlap(keys, replayed.base, "the stores")
+            certainty = replace(_certainty(replayed, active_ts - IN_FLIGHT), forgets=is_collected)
+            snapshot, regions = SnapshotSpec(0, end_ts, False), stores.regions
+            parts: Iterator[Comparable] = (
+                Comparable(replace(part, files=_starting_in(part)), number, snapshot, trouble)
+                for each in split_keys(keys, replayed.base.files, self._workers.jobs)
+                for part, number, trouble in (
+                    [(each, 0, "")] if regions is None else place_segment(each, regions, False)
+                )
+            )
+            jobs: list[ReplayJob] = []
+            spec, indexes, results = self._spec(replayed, ()), [], []
+            for part in parts if assignment is None else avoid_damage(parts, assignment):
+                store = stores.sources[part.number]
+                job = self._job(len(jobs), spec, part.segment, keys, certainty)
+                if job.keys and part.trouble:
+                    results.append(JobResult(error=not_compared_message(part)))
+                elif job.keys:
+                    jobs.append(replace(job, store=(store.db_dir, store.path)))
+                    indexes.append(part.number)
+            reads, listener = (
+                StoreReads(stores.sources, jobs, indexes, False),
+                source.context.listener,
+            )
+            if against.remote is None:
+                # A worker keeps one store open, so run the jobs store by store.
+                by_store = sorted(jobs, key=lambda job: indexes[job.number])
+                results += self._workers.run(by_store, meta, listener, reads)
+            else:
+                # The hosts that pass this check open a directory themselves, without the relay.
+                self._hosts_reaching(replayed.base)
+                hosts = RemoteComparisons(against.remote, stores.sources, indexes)
+                results += VerifyRun(hosts, jobs, False, listener, reads).run()
+            judge.note_omitted(keys)
+            counts = judge.undeleted_definitions(keys)
+            return self._with_results(replayed, None, judge, results, counts), counts
+
+    def _bases(self, end_ts: int, name: str | None) -> list[BackupSummary]:
+        found = bases_before(self._catalog, self._log, end_ts + 1, None)
+        return [each for each in found if each.name == name] or found
+
+    @contextlib.contextmanager
+    def _replayed(self, bases: Sequence[BackupSummary], end_ts: int) -> Iterator[Replayed]:
+        """Yield the first of `bases` that a restore to `end_ts` accepts, with the log."""
+        request, problems = self._request, []
+        log = self._log
+        for each in bases:
+            base = open_backups(self._storage, self._catalog, each, request.cipher)
+            try:
+                replayed = Replayed(self._storage, base, log, end_ts, request.work_dir)
+            except UsageError as e:
+                problems.append(str(e))
+                continue
+            with contextlib.closing(replayed):
+                yield replayed
+            return
+        if problems:
+            raise UsageError(problems[0])
+        raise _NoPairError(
+            f"no backup of its cluster ends between its start and {format_ts(end_ts)}"
+        )
+
+    def _spec(self, replayed: Replayed, later: tuple[str, ...]) -> ReplaySpec:
+        request, log = self._request, replayed.log
+        return ReplaySpec(
+            secrets.token_hex(8),
+            replayed.base.backups,
+            later,
+            log.start_ts,
+            log.end_ts,
+            request.cipher,
+            request.log_keys,
+            request.work_dir,
+        )
+
+    def _job(
+        self, number: int, spec: ReplaySpec, part: ComparedRange, keys: KeySet, sure: Certainty
+    ) -> ReplayJob:
+        bounds, request = KeyRange(part.start_key, part.end_key), self._request
+        own = replace(sure, unsure=sure.unsure.within(bounds))
+        return ReplayJob(
+            number, request.repository, request.log, spec, part, keys.within(bounds), own
+        )
+
+    def _with_results(
+        self,
+        replayed: Replayed,
+        later: str | None,
+        judge: Judge,
+        results: Sequence[JobResult],
+        counts: ReplayCounts,
+    ) -> Verification:
+        """Add the `results` to `counts`, and return the verification with the comparison."""
+        for each in results:
+            counts.add(each.replayed or ReplayCounts())
+        findings = tuple(judge.findings(counts.groups, explains=True))
+        undecided = tuple(judge.findings(counts.undecided, explains=False))
+        comparison = LogComparison(
+            replayed.base.backups[-1],
+            later,
+            replayed.log.start_ts,
+            replayed.log.end_ts,
+            sum(each.kvs for each in results),
+            findings,
+            {reason: list(names) for reason, names in judge.handled.items()},
+            undecided,
+            all(each.replayed is not None for each in results),
+            judge.names,
+        )
+        found = replace(self.found, log_comparisons=(*self.found.log_comparisons, comparison))
+        damages = [damage for each in results for damage in each.findings]
+        if not self._is_known_damaged:
+            skipped = [each.log_damage for each in results if each.log_damage]
+            skipped = skipped or [each.reason for each in self._salvage.losses]
+            damages += (Finding("a restore would stop", None, each) for each in skipped)
+        return _with_remarks(
+            found,
+            damages=damages,
+            errors=[each.error for each in results if each.error],
+            notices=[f"some keys were not compared: {e.obstacle}" for e in results if e.obstacle],
+        )
+
+    @contextlib.contextmanager
+    def _reporting(self, other: str) -> Iterator[None]:
+        head = f"the log was not compared with {other}"
+        try:
+            yield
+        except UsageError as e:
+            self.found = _with_remarks(self.found, notices=[f"{head}: {e}"])
+        except (CorruptionError, DamagedBackupError) as e:
+            self.found = _with_remarks(self.found, damages=[Finding(head, None, str(e))])
+        except StorageError as e:
+            self.found = _with_remarks(self.found, errors=[f"{head}: {e}"])
+
+
+def _certainty(replayed: Replayed, through: int) -> Certainty:
+    meta_since = 0 if replayed.has_meta_keys else replayed.log.start_ts
+    return Certainty(replayed.log.end_ts, through, meta_since=meta_since)
+
+
+def _starting_in(part: ComparedRange) -> tuple[BackupFile, ...]:
+    return tuple(each for each in part.files if part.start_key <= each.start_key < part.end_key)
+
+
+def _with_remarks(
+    found: Verification,
+    damages: Sequence[Finding] = (),
+    errors: Sequence[str] = (),
+    notices: Sequence[str] = (),
+) -> Verification:
+    return replace(
+        found,
+        damages=tuple(dict.fromkeys((*found.damages, *damages))),
+        errors=tuple(dict.fromkeys((*found.errors, *errors))),
+        notices=tuple(dict.fromkeys((*found.notices, *notices))),
+    )

@@ -1,0 +1,114 @@
+"""Define the jobs sent to verification workers, and the events that they send back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.storage.url import StorageSpec
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.verify.against.difference_counts import Counts, KeyDifference
+from bkctl.verify.against.replay_differences import Certainty, ReplayCounts
+from bkctl.verify.against.replay_range import ReplaySpec
+from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
+from bkctl.verify.files.file import Finding
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+class CheckJob(Struct, frozen=True):
+    """A request to a worker process to verify a backup's SST files for one key range.
+
+    `number` is the request's position in the list of all requests, and `name` is the backup's name.
+    With `deep`, every record is checked in addition to the files' hashes.
+    """
+
+    number: int
+    storage: StorageSpec
+    name: str
+    is_raw: bool
+    deep: bool
+    files: tuple[BackupFile, ...]
+    cipher: Cipher | None = None
+    api_version: int = API_V1
+
+
+class CompareJob(Struct, frozen=True):
+    """A job that compares one key range of a backup with the store snapshot in `db_dir`."""
+
+    number: int
+    storage: StorageSpec
+    name: str
+    db_dir: Path
+    source: Path
+    snapshot: SnapshotSpec
+    segment: ComparedRange
+    cipher: Cipher | None = None
+
+
+class ReplayJob(Struct, frozen=True):
+    """A job that compares a base backup plus a log with a later side, in the `keys` of `segment`.
+
+    If that side is a store, `store` has the directory of its snapshot and its own path.
+    """
+
+    number: int
+    storage: StorageSpec
+    log: StorageSpec
+    spec: ReplaySpec
+    segment: ComparedRange
+    keys: KeySet
+    certainty: Certainty
+    store: tuple[Path, Path] | None = None
+
+
+StoreReadJob = CompareJob | ReplayJob
+VerifyJob = CheckJob | StoreReadJob
+
+
+class JobStarted(Struct, frozen=True):
+    """A worker process's message that it has started to verify or compare a key range."""
+
+
+class JobAdvanced(Struct, frozen=True):
+    """A worker process's message with the records and bytes of a key range checked so far."""
+
+    kvs: int
+    plain_bytes: int
+
+
+class JobResult(Struct, frozen=True):
+    """A worker process's result of verifying one key range of a backup.
+
+    - `findings`: corruption found in the backup's files.
+    - `checked_bytes`: the stored bytes that were read.
+    - `kvs`, `plain_bytes`: the key-value pairs and uncompressed bytes that were checked.
+    - `differing`, `differences`: the number of keys that differ from the store, and the first
+      few of those keys.
+    - `error`: why the check could not finish, if it could not.
+    - `causes`: the differing keys by cause. When a backup chain is compared, differences are
+      reported only here.
+    - `replayed`: the result of a `ReplayJob`.
+    - `log_damage`: the damage in the log that a `ReplayJob` has skipped.
+    - `obstacle`: why a log cannot be replayed in this range, although nothing is damaged.
+    """
+
+    findings: tuple[Finding, ...] = ()
+    checked_bytes: int = 0
+    kvs: int = 0
+    plain_bytes: int = 0
+    differing: int = 0
+    differences: tuple[KeyDifference, ...] = ()
+    error: str = ""
+    causes: Counts = {}
+    replayed: ReplayCounts | None = None
+    log_damage: str = ""
+    obstacle: str = ""
+
+
+VerifyEvent = JobStarted | JobAdvanced | JobResult

@@ -1,0 +1,68 @@
+"""Turn the result of a verification into the repository's records of checks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+
+from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
+from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.verify.level import Level
+from bkctl.verify.result import Verification
+
+_LEVELS = [level.value for level in Level]
+
+
+def record_backup(records: CheckRecords, backup: BackupSummary, found: Verification) -> None:
+    """Record the verification of `backup`, whose summary was read before the verification began."""
+    record_files(records, backup.subject, backup.findings, found)
+    if found.damages or found.errors:
+        return
+    if found.rows is not None:
+        count = found.rows.findings
+        message = f"rows, indexes or ID counters are inconsistent (findings: {count:,})"
+        _record_count(records, backup, FindingKind.ROWS, count, message)
+    if found.differences is not None:
+        count = found.differences.total
+        message = f"it differs from the stores (keys: {count:,})"
+        _record_count(records, backup, FindingKind.STORE, count, message)
+    if found.replicas is not None and backup.facts.cluster_id:
+        is_encrypted = bool(backup.facts.key_check)
+        found.replicas.record(records, backup.facts.cluster_id, hides_keys=is_encrypted)
+
+
+def record_comparisons(records: CheckRecords, catalog: Catalog, found: Verification) -> None:
+    """Record each comparison of a log with a later backup, under that backup."""
+    for each in found.log_comparisons:
+        if each.later is not None and (each.findings or each.is_complete):
+            message = f"the log backup does not lead to its data from {each.base}"
+            later = catalog.chains.look_up(each.later)
+            _record_count(records, later, FindingKind.LOG, len(each.findings), message)
+
+
+def record_files(
+    records: CheckRecords, subject: str, before: Sequence[OpenFinding], found: Verification
+) -> None:
+    """Record the corrupt files of a backup or log; clear the findings `before` that are gone."""
+    records.update(subject, found.corrupt, list(_checked_again(before, found)))
+    if not (found.corrupt or found.errors or found.part_read):
+        level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
+        records.add_pass(subject, level.value, time.time())
+
+
+def _checked_again(before: Sequence[OpenFinding], found: Verification) -> Iterator[OpenFinding]:
+    levels, subset = _LEVELS[: _LEVELS.index(found.level.value) + 1], found.part_read
+    for each in () if found.errors else before:
+        was_read = subset is None or each.file in subset.names or each.level == Level.SIZE.value
+        if each.kind is FindingKind.FILES and each.level in levels and was_read:
+            yield each
+
+
+def _record_count(
+    records: CheckRecords, backup: BackupSummary, kind: FindingKind, count: int, message: str
+) -> None:
+    before = [each for each in backup.findings if each.kind is kind]
+    records.update(
+        backup.subject, [OpenFinding(kind, message, time.time())] if count else [], before
+    )

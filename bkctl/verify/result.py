@@ -1,0 +1,145 @@
+"""Define the result of verifying one backup."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import BkctlError
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.checks import OpenFinding
+from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.source.model.read_place import ReadPlace
+from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.verify.against.difference_counts import Differences
+from bkctl.verify.against.replay_report import LogComparison
+from bkctl.verify.files.file import Finding
+from bkctl.verify.level import Level
+from bkctl.verify.rows.report import RowReport
+
+
+class PartRead(Struct, frozen=True):
+    """Records that only a subset of a backup's files was verified.
+
+    `part` describes the subset, such as `2/7`, and `files` counts the files that were read.
+    For a backup, `names` are these files.
+    """
+
+    part: str
+    files: int
+    names: frozenset[str] = frozenset()
+
+
+class Verification(Struct, frozen=True):
+    """The result of verifying one backup.
+
+    - `checked_bytes`: the stored bytes that were read.
+    - `damages`: the corruption found.
+    - `errors`: messages about checks that could not be completed.
+    - `differences`: the keys that differ from a store; None if no store was compared.
+    - `holes`: messages about key ranges for which the backup chain is broken.
+    - `uncovered`: the keys that the backup chain never covered.
+    - `part_read`: set if only a subset of the files was read.
+    - `notices`: informational messages.
+    - `damaged_keys`: the key ranges of the corrupt or missing SST files.
+    - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
+    - `lost`, `uncertain`: the key ranges that make the backup partial.
+    - `rows`: the check of rows against indexes, if it was made.
+    - `replicas`: the comparison of the stores with one another, if there are several.
+    - `log_comparisons`: the comparisons of a log with later backups or with stores.
+    - `log_range`: the times that a br log backup covers.
+    - `read_on`: where the files were read, if hosts were available for that.
+    - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
+    """
+
+    name: str
+    level: Level
+    files: int
+    checked_bytes: int
+    damages: tuple[Finding, ...]
+    errors: tuple[str, ...]
+    seconds: float
+    differences: Differences | None = None
+    holes: tuple[str, ...] = ()
+    uncovered: KeySet = NO_KEYS
+    part_read: PartRead | None = None
+    notices: tuple[str, ...] = ()
+    damaged_keys: KeySet = NO_KEYS
+    damaged_tables: tuple[str, ...] = ()
+    log_range: LogRange | None = None
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+    rows: RowReport | None = None
+    replicas: ReplicaCheck | None = None
+    log_comparisons: tuple[LogComparison, ...] = ()
+    read_on: ReadPlace | None = None
+    corrupt: tuple[OpenFinding, ...] = ()
+
+    @property
+    def status(self) -> str:
+        """The outcome: `damaged`, `differs`, `inconsistent` (rows), `failed` or `ok`."""
+        if self.damages:
+            return "damaged"
+        if self.differences is not None and self.differences.total:
+            return "differs"
+        if self.replicas is not None and self.replicas.differences:
+            return "differs"
+        if any(each.findings for each in self.log_comparisons):
+            return "differs"
+        if self.rows is not None and self.rows.findings:
+            return "inconsistent"
+        return "failed" if self.errors else "ok"
+
+    def with_bases(self, bases: Sequence[Verification]) -> Verification:
+        """Return the result for the entire chain, given those of the base backups."""
+        damages, errors = list(self.damages), list(self.errors)
+        for base in bases:
+            unusable = f"its base backup {base.name} is not usable: "
+            if base.corrupt and not any(each.what.startswith(unusable) for each in damages):
+                damages.append(Finding(META_NAME, None, unusable + base.corrupt[0].message))
+            elif base.errors:
+                errors.append(f"its base backup {base.name} could not be verified")
+        return replace(self, damages=tuple(damages), errors=tuple(errors))
+
+    def to_json_dict(self) -> dict[str, object]:
+        """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""
+        document: dict[str, object] = {
+            "name": self.name,
+            "level": self.level.value,
+            "status": self.status,
+            "files": self.files,
+            "checked_bytes": self.checked_bytes,
+            "damages": [
+                {"file": damage.file, "offset": damage.offset, "what": damage.what}
+                for damage in self.damages
+            ],
+            "seconds": self.seconds,
+        }
+        if self.log_range is not None:
+            document |= {"start_ts": self.log_range.start_ts, "end_ts": self.log_range.end_ts}
+        if self.damaged_tables:
+            document["damaged_tables"] = list(self.damaged_tables)
+        if self.part_read is not None:
+            document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
+        if self.notices:
+            document["notices"] = list(self.notices)
+        if self.holes:
+            document["holes"] = list(self.holes)
+        if self.uncovered:
+            document["uncovered"] = [
+                {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
+                for keys in self.uncovered.ranges
+            ]
+        if self.errors:
+            document["errors"] = list(self.errors)
+        if self.differences is not None:
+            document["differences"] = self.differences.to_json_dict()
+        return document
+
+
+def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
+    """Return the result for a backup whose verification failed with `error`."""
+    return Verification(name, level, 0, 0, (), (str(error),), 0.0)

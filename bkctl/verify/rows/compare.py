@@ -1,0 +1,192 @@
+"""Compare all rows with their indexes and counters in one pass over a source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.tidb.tablecodec import TABLE, TablePart
+from bkctl.verify.rows.messages import ROWS, PartId, Tally, Totals
+from bkctl.verify.rows.report import (
+    CounterFinding,
+    DecodeFinding,
+    IndexFinding,
+    Place,
+    RowReport,
+    Skip,
+    Skipped,
+)
+from bkctl.verify.rows.scans import read_keys
+
+if TYPE_CHECKING:
+    from bkctl.source.dispatch.dispatcher import RunResult
+    from bkctl.source.scan.planned import PlannedSource
+    from bkctl.verify.rows.tables import CheckedIndex, CheckedTable, CheckedTables
+
+TABLE_KEYS = KeySet((KeyRange(TABLE, b"u"),))
+
+
+class Suspect(Struct, frozen=True):
+    """An index that differs from its rows; `keys` are those of both, if they can be matched."""
+
+    part: PartId
+    finding: IndexFinding
+    keys: KeySet | None
+
+
+class Summed(Struct, frozen=True):
+    """The result of the first pass.
+
+    `read` are the keys that were read and are certain, and `damaged` some of the others.
+    """
+
+    totals: Totals
+    read: KeySet
+    damaged: KeySet
+
+
+class Verdict(Struct, frozen=True):
+    """What the first pass shows of one table. The report does not have the `suspects` yet.
+
+    `may_lag` means that the table was read from replicas that may lack recent writes.
+    """
+
+    table_id: int
+    place: Place
+    keys: KeySet
+    report: RowReport
+    suspects: tuple[Suspect, ...]
+    may_lag: bool = False
+
+
+def summed(source: PlannedSource, result: RunResult) -> Summed:
+    """Add up the summaries of a first pass, and remove them from `result`."""
+    totals = Totals()
+    while result.contents:
+        totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=Totals))
+    unsure = (*source.lost, *source.omitted, *source.uncertain, *result.lost)
+    failed = (each.backup_range for each in result.failures)
+    damaged = KeySet.of(each.keys for each in unsure)
+    damaged |= KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in failed)
+    return Summed(totals, read_keys(source, result), damaged)
+
+
+def judge(tables: CheckedTables, sums: Summed) -> Iterator[Verdict]:
+    """Judge each table; an index only if all of its entries and rows could be read."""
+    return (_Judge(sums).verdict(table) for table in tables)
+
+
+def combined(reports: Sequence[RowReport], skipped: Iterable[Skipped] = ()) -> RowReport:
+    """Return the sum of reports, with what the tables' definitions have excluded (`skipped`)."""
+    found = [each for report in reports for each in report.skipped]
+    absent = {(e.place.database, e.place.table) for e in found if e.reason is Skip.NOT_COVERED}
+    found += (each for each in skipped if (each.place.database, each.place.table) not in absent)
+    return RowReport(
+        sum(each.tables for each in reports),
+        sum(each.indexes for each in reports),
+        sum(each.rows for each in reports),
+        sum(each.entries for each in reports),
+        mismatches=tuple(each for report in reports for each in report.mismatches),
+        unconfirmed=tuple(each for report in reports for each in report.unconfirmed),
+        undecodable=tuple(each for report in reports for each in report.undecodable),
+        counters=tuple(each for report in reports for each in report.counters),
+        skipped=tuple(dict.fromkeys(found)),
+        obstacle=next((each.obstacle for each in reports if each.obstacle), ""),
+        errors=tuple(dict.fromkeys(each for report in reports for each in report.errors)),
+    )
+
+
+class _Judge:
+    """Collects the findings of one table."""
+
+    def __init__(self, sums: Summed) -> None:
+        self._totals, self._read, self._damaged = sums.totals, sums.read, sums.damaged
+        self._entries = 0
+        self._suspects, self._skipped = list[Suspect](), list[Skipped]()
+        self._undecodable = list[DecodeFinding]()
+
+    def verdict(self, table: CheckedTable) -> Verdict:
+        report = self._report(table)
+        return Verdict(table.model.id, table.place(), table.keys, report, tuple(self._suspects))
+
+    def _report(self, table: CheckedTable) -> RowReport:
+        rows = [_keys_of((each, ROWS)) for each in table.row_ids]
+        if not any(self._read.meets(each) or self._damaged.meets(each) for each in rows):
+            return RowReport(skipped=(Skipped(table.place(), Skip.NOT_COVERED),))
+        if table.model.id in self._totals.errors:
+            return RowReport(skipped=(Skipped(table.place(), Skip.FAILED),))
+        for row_id, keys in zip(table.row_ids, rows, strict=True):
+            self._note_undecodable(table, row_id, None)
+            if not self._read.has(keys):
+                self._skipped.append(Skipped(table.place(row_id), Skip.INCOMPLETE))
+            elif (row_id, ROWS) in self._totals.undecodable and table.indexes:
+                self._skipped.append(Skipped(table.place(row_id), Skip.UNDECODABLE))
+        indexes = 0
+        for checked in table.indexes:
+            if checked.index.is_global:
+                judged = [self._index(table, checked, table.model.id, table.row_ids)]
+            else:
+                judged = [self._index(table, checked, each, (each,)) for each in table.row_ids]
+            indexes += any(judged) and not checked.only_counted
+        return RowReport(
+            1,
+            indexes,
+            sum(self._totals.tallies.get((each, ROWS), Tally()).rows for each in table.row_ids),
+            self._entries,
+            undecodable=tuple(self._undecodable),
+            counters=tuple(self._counters(table)),
+            skipped=tuple(self._skipped),
+        )
+
+    def _index(
+        self, table: CheckedTable, checked: CheckedIndex, owner: int, row_ids: tuple[int, ...]
+    ) -> bool:
+        """Compare the entries under the ID `owner` with their rows; return whether it could."""
+        part, rows = (owner, checked.index.id), [(each, ROWS) for each in row_ids]
+        self._note_undecodable(table, owner, checked)
+        tally = self._totals.tallies.get(part, Tally())
+        self._entries += tally.entries
+        if any(each in self._totals.undecodable for each in (part, *rows)):
+            return False
+        if not all(self._read.has(_keys_of(each)) for each in rows):
+            return False
+        if not self._read.has(_keys_of(part)):
+            self._skipped.append(Skipped(table.place(owner, checked.index), Skip.INCOMPLETE))
+            return False
+        if _differs(checked, tally):
+            finding = IndexFinding(table.place(owner, checked.index), tally.rows, tally.entries)
+            keys = None if checked.only_counted else KeySet.of(map(_keys_of, (part, *rows)))
+            self._suspects.append(Suspect(part, finding, keys))
+        return True
+
+    def _note_undecodable(
+        self, table: CheckedTable, physical_id: int, checked: CheckedIndex | None
+    ) -> None:
+        index = None if checked is None else checked.index
+        found = self._totals.undecodable.get((physical_id, index.id if index else ROWS), ())
+        if certain := tuple(e for e in found if (e.row_key or e.entry_key) in self._read):
+            self._undecodable.append(DecodeFinding(table.place(physical_id, index), certain))
+
+    def _counters(self, table: CheckedTable) -> Iterator[CounterFinding]:
+        for number, counter in enumerate(table.counters):
+            highest = self._totals.highest.get((table.model.id, number), 0)
+            if counter.is_behind(highest):
+                yield CounterFinding(table.place(), counter.name, counter.next_value, highest)
+
+
+def _differs(checked: CheckedIndex, tally: Tally) -> bool:
+    if checked.only_counted is None:
+        return bool(tally.total) or tally.rows != tally.entries
+    if checked.index.is_global:  # The entries of removed partitions were counted too.
+        return False
+    is_multi_valued = checked.only_counted is Skip.MULTI_VALUED
+    return tally.entries > tally.rows and not (is_multi_valued and tally.rows)
+
+
+def _keys_of(part: PartId) -> KeyRange:
+    own = TablePart(part[0], None if part[1] == ROWS else part[1])
+    return KeyRange(own.prefix, own.end)

@@ -1,0 +1,73 @@
+"""Define what the workers return for a key range in each pass of the check."""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+from bkctl.verify.rows.report import Example
+
+ROWS = 0
+"""The index ID that stands for a table's rows."""
+MOST_EXAMPLES = 5
+
+PartId = tuple[int, int]
+"""The ID of a table or partition, and that of an index or `ROWS`."""
+
+
+class Tally(Struct, array_like=True, gc=False):
+    """The numbers of rows and entries, and the rows' fingerprints minus the entries'."""
+
+    rows: int = 0
+    entries: int = 0
+    total: int = 0
+
+    def add(self, rows: int, entries: int, total: int) -> None:
+        """Add the figures of further keys."""
+        self.rows += rows
+        self.entries += entries
+        self.total = (self.total + total) % (1 << 64)
+
+
+class Totals(Struct, array_like=True):
+    """The result of the first pass, for one range or for all.
+
+    - `highest`: the greatest allocated value by table ID and number of the counter.
+    - `errors`: by table ID, why the table could not be checked.
+    - `kvs`, `size`: the number and the bytes of the key-value pairs that were read.
+    """
+
+    tallies: dict[PartId, Tally] = field(default_factory=dict)
+    highest: dict[tuple[int, int], int] = field(default_factory=dict)
+    undecodable: dict[PartId, list[Example]] = field(default_factory=dict)
+    errors: dict[int, str] = field(default_factory=dict)
+    kvs: int = 0
+    size: int = 0
+
+    def tally(self, part: PartId) -> Tally:
+        """Return the tally of the rows or of an index, which starts at zero."""
+        return self.tallies.setdefault(part, Tally())
+
+    def note_highest(self, counter: tuple[int, int], value: int) -> None:
+        """Record a value that a counter has allocated."""
+        self.highest[counter] = max(value, self.highest.get(counter, 0))
+
+    def merge(self, other: Totals) -> None:
+        """Add the result of another range."""
+        self.errors |= other.errors
+        self.kvs += other.kvs
+        self.size += other.size
+        for part, tally in other.tallies.items():
+            self.tally(part).add(tally.rows, tally.entries, tally.total)
+        for counter, value in other.highest.items():
+            self.note_highest(counter, value)
+        for part, examples in other.undecodable.items():
+            self.undecodable[part] = [*self.undecodable.get(part, ()), *examples][:MOST_EXAMPLES]
+
+
+class Listed(Struct, frozen=True, array_like=True):
+    """A row, or with `entry_key` an entry that points to it, with its fingerprint for an index."""
+
+    part: PartId
+    row_key: bytes
+    entry_key: bytes
+    fingerprint: int

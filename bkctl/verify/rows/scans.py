@@ -1,0 +1,86 @@
+"""Run one pass of the check over some keys of a source."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import asdict, replace
+
+from bkctl.errors import CancelledError
+from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.source.model.output import Output
+from bkctl.source.model.range_progress import keys_span
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verify.rows.task import RowCheckTask
+
+if TYPE_CHECKING:
+    from bkctl.source.dispatch.dispatcher import RunResult
+    from bkctl.source.model.context import RunContext
+    from bkctl.source.scan.planned import PlannedSource
+    from bkctl.source.worker.messages import BackupTask
+    from bkctl.verify.rows.tables import CheckedTables
+
+_NOWHERE = StorageSpec("noop")
+
+Scan = Callable[..., "RunResult"]
+"""Scans a `KeySet`; keyword arguments are fields of `RowCheckTask`."""
+
+
+Specify = Callable[["BackupTask"], "BackupTask"]
+
+
+@contextlib.contextmanager
+def sharing(
+    tables: CheckedTables, context: RunContext, work_dir: Path | None
+) -> Iterator[Callable[..., Specify]]:
+    """Make the tables available to the workers.
+
+    Yield a function that takes fields of `RowCheckTask`, and returns the `Output.specify` for them.
+    """
+    with PrivateFolder("bkctl-rows-", work_dir) as folder:
+        path = folder / "tables"
+        with temp_file_errors(folder):
+            path.write_bytes(tables.encode())
+        context.workers.share_file(path)
+
+        def specifier(**fields: Any) -> Specify:
+            return lambda task: RowCheckTask(
+                **asdict(replace(task, writes_checkpoints=False)), tables=path, **fields
+            )
+
+        yield specifier
+
+
+@contextlib.contextmanager
+def scanning(
+    source: PlannedSource, tables: CheckedTables, context: RunContext, work_dir: Path | None
+) -> Iterator[Scan]:
+    """Make the tables available to the workers, and yield a function that runs a pass.
+
+    The function raises CancelledError, and the error of a host that made a range fail.
+    """
+    with sharing(tables, context, work_dir) as specifier, open_storage(_NOWHERE) as storage:
+
+        def scan(keys: KeySet, **fields: Any) -> RunResult:
+            others = [keys_span(each, is_raw=False) for each in (ALL_KEYS - keys).ranges]
+            output = Output(storage, _NOWHERE, "rows", specify=specifier(**fields))
+            result = source.scan(output, others, context)
+            if result.cancelled:
+                raise CancelledError(0)
+            for failure in result.failures:
+                if failure.host_error is not None:
+                    raise failure.host_error(failure.message)
+            return result
+
+        yield scan
+
+
+def read_keys(source: PlannedSource, result: RunResult) -> KeySet:
+    """Return the keys that a scan has read, and of which none is lost or uncertain."""
+    done = KeySet.of(KeyRange(e.raw_start_key, e.raw_end_key) for e in result.done_ranges)
+    damaged = (*source.lost, *source.omitted, *source.uncertain, *result.lost, *result.uncertain)
+    return done - KeySet.of(each.keys for each in damaged)

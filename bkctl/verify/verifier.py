@@ -1,0 +1,423 @@
+"""Verify backups: first their metadata, then their files on a pool of workers.
+
+Verification continues after finding corruption, so that one run reports all problems. A check that
+cannot be completed (the storage fails, a worker dies) is an error and never counts as a pass.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.pitr.log.backup import find_log, read_log_meta
+from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.process.events import Listener, Routine
+from bkctl.remote.topology.backup_hosts import sample_objects
+from bkctl.repository.backup_dir.directory import list_backups
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
+from bkctl.repository.catalog.chain_coverage import ChainSoFar
+from bkctl.repository.catalog.checks import (
+    NOT_RECORDED,
+    CheckRecords,
+    FindingKind,
+    OpenFinding,
+    log_subject,
+)
+from bkctl.repository.catalog.latest import series_key
+from bkctl.repository.catalog.listing import (
+    Catalog,
+    RootBackupDir,
+    open_backup,
+    read_catalog,
+    root_name,
+)
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verify.against.chain_plan import Chain, read_chain
+from bkctl.verify.against.comparison_plan import (
+    Against,
+)
+from bkctl.verify.against.difference_counts import Differences
+from bkctl.verify.files.file import WRONG_HASH, Finding, group_files_by_range
+from bkctl.verify.files.log_backup import LogChecker
+from bkctl.verify.files.metadata import check_metadata
+from bkctl.verify.level import Level
+from bkctl.verify.messages import CheckJob, JobResult
+from bkctl.verify.records import record_backup, record_comparisons, record_files
+from bkctl.verify.result import PartRead, Verification
+from bkctl.verify.store_comparison import StoreComparison
+from bkctl.verify.subset import Subset
+from bkctl.verify.workers import VerifyWorkers
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from bkctl.codec.cipher import Cipher
+
+_SHOWN_FILES = 5
+
+
+class Verifier:
+    """Verifies the backups of one repository; a context manager that stops its workers on exit."""
+
+    def __init__(
+        self,
+        storage: StorageSpec,
+        level: Level,
+        jobs: int,
+        cipher: Cipher | None = None,
+        *,
+        allow_gaps: bool = False,
+        subset: Subset | None = None,
+        log_keys: LogKeys = NO_LOG_KEYS,
+        work_dir: Path | None = None,
+        notify: Callable[[str], None] = lambda message: None,
+    ) -> None:
+        """Open the repository whose backups are to be verified.
+
+        `cipher` decrypts files, which only deep verification needs. With `allow_gaps`, gaps in a
+        backup chain are reported but do not count as corruption. With `subset`, only that subset of
+        each backup's files is read. `notify` receives warnings. Errors from `open_storage`
+        propagate.
+        """
+        self._cipher, self._log_keys, self._work_dir = cipher, log_keys, work_dir
+        self._allow_gaps, self._subset, self._notify = allow_gaps, subset, notify
+        self._catalog: Catalog | None = None
+        self._so_far: dict[str, ChainSoFar] = {}
+        # Base backups whose files have already been counted.
+        self._counted: dict[str, BackupSummary] = {}
+        self._spec = storage
+        self._level = level
+        self._storage = open_storage(storage)
+        self.workers = VerifyWorkers(jobs)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if error is None:
+            self.workers.pool.close()
+        else:
+            self.workers.pool.terminate()
+        self._storage.close()
+
+    @property
+    def catalog(self) -> Catalog:
+        """The repository's backups and findings, as they were before the first verification."""
+        self._catalog = self._catalog or read_catalog(self._storage)
+        return self._catalog
+
+    def newest(self, store_id: int | None = None, *, of_each_chain: bool = False) -> list[str]:
+        """Return the backup that `restore latest` takes, and then others that are also the newest.
+
+        These are a later backup of the same data that is corrupt or partial, and, with
+        `of_each_chain` or if `latest` is ambiguous, the newest backups of other data. `store_id`
+        limits the choice to one store. Raise UsageError if there is no backup.
+        """
+        chains = self.catalog.chains
+        series = sorted(chains.series(store_id), key=lambda own: -max(e.created for e in own))
+        if not series:
+            return [max(self._complete(store_id))[1]]
+        try:
+            found = [chains.select(store_id=store_id)]
+        except (UsageError, CorruptionError, StorageError):
+            found, of_each_chain = [], True
+        for backups in series:
+            last = max(backups, key=lambda each: (each.as_of, each.is_whole))
+            if of_each_chain or not last.facts.mode or series_key(last) == series_key(found[0]):
+                latest = chains.latest_of(backups) or last
+                found += [latest, last] if last.as_of > latest.as_of else [latest]
+        return list(dict.fromkeys(each.name for each in found))
+
+    def record(self, found: Verification, log: StorageSpec | None = None) -> None:
+        """Record the verification of a backup, or of the log backup at `log`, in the repository."""
+        records, before = CheckRecords(self._storage), tuple[OpenFinding, ...]()
+        try:
+            if log is not None and found.log_range is not None:
+                with open_storage(log) as storage:
+                    meta = read_log_meta(find_log(storage))
+                subject = log_subject(meta.cluster_id, meta.start_version)
+                record_files(records, subject, before := records.findings(subject), found)
+                record_comparisons(records, self.catalog, found)
+            for backup in self.catalog.backups if log is None else ():
+                if backup.name == found.name and backup.is_complete:
+                    before = backup.findings
+                    record_backup(records, backup, found)
+        except StorageError as e:
+            # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
+            message = f"{found.name}: {NOT_RECORDED}: {e}"
+            self._notify(message if before or found.status != "ok" else Routine(message))
+
+    def nested_logs(self) -> set[str]:
+        """Return the names of the br log backups in the repository's directories."""
+        logs = (each.name for each in self.catalog.backups if each.state is BackupState.LOG)
+        return {e for e in logs if not isinstance(open_backup(self._storage, e), RootBackupDir)}
+
+    def all_names(self, store_id: int | None = None) -> list[str]:
+        """Return the sorted names of all complete backups, or of those of `store_id`."""
+        return sorted(name for _, name in self._complete(store_id))
+
+    def _complete(self, store_id: int | None) -> list[tuple[float, str]]:
+        """Return the finalization time and the name of each complete backup.
+
+        Raise UsageError if there is no such backup.
+        """
+        found = self._completed()
+        if not found:
+            raise UsageError(
+                f"{self._storage.url}: the repository has no complete backup; check the URL"
+            )
+        if store_id is None:
+            return found
+        of_store = {backup.name for backup in self.catalog.of_store(store_id).backups}
+        found = [(when, name) for when, name in found if name in of_store]
+        if not found:
+            raise UsageError(
+                f"{self._storage.url}: the repository has no complete single-store backup of "
+                f"store {store_id}; run bkctl list to see the backups"
+            )
+        return found
+
+    def _completed(self) -> list[tuple[float, str]]:
+        found = [
+            (entry.modified, entry.name) for entry in list_backups(self._storage) if entry.complete
+        ]
+        if (single := self._storage.stat(META_NAME)) is not None:
+            found.append((single.modified, root_name(self._storage)))
+        return found
+
+    def verify(
+        self,
+        name: str,
+        listener: Listener,
+        against: Against | None = None,
+        *,
+        needs_key: bool = True,
+    ) -> Verification:
+        """Verify the backup `name` and, if `against` specifies stores, compare it with them.
+
+        Unless it `needs_key`, a backup with another encryption key is checked by its hashes.
+
+        Raise UsageError if no complete backup has this name or it cannot be verified with these
+        options, and StorageError if the repository fails. Errors from opening a store propagate.
+        """
+        started_at = time.monotonic()
+        backup_dir = open_backup(self._storage, name)
+        description = check_metadata(backup_dir, schemas=True)
+        meta = description.meta
+        if meta is not None and meta.start_version and not meta.end_version:
+            summary = self.catalog.chains.look_up(name)
+            if summary.state is BackupState.LOG:
+                if against is not None and isinstance(backup_dir, RootBackupDir):
+                    raise UsageError(
+                        f"{backup_dir.where} is a br log backup, which cannot be compared with a "
+                        "store without a base backup. Specify it with --log, and the backups with "
+                        "--storage"
+                    )
+                return self.verify_log(name)
+        results: list[JobResult] = []
+        differences: Differences | None = None
+        replicas: ReplicaCheck | None = None
+        part_read: PartRead | None = None
+        level, notices = self._level, _extra_files_notice(description.extra_files)
+        corrupt = _to_record(description.findings, Level.SIZE)
+        if meta is not None:
+            try:
+                if level is Level.DEEP or against is not None or self._cipher is not None:
+                    check_key(backup_dir.where, backup_dir.open_file, meta.files, self._cipher)
+            except UsageError as e:
+                if needs_key:
+                    raise
+                level = Level.SHA256 if level is Level.DEEP else level
+                notices += (f"its records were not checked: {e}",)
+            jobs = self._check_jobs(name, meta, level)
+            if self._subset is not None:
+                read = frozenset(file.name for job in jobs for file in job.files)
+                part_read = PartRead(self._subset.text, len(read), read)
+            samples = self._spec, sample_objects(backup_dir, meta.files)
+            hosts = self.workers.hosts_reaching(samples) if jobs else None
+            results += self.workers.run(jobs, meta, listener, hosts=hosts)
+            corrupt = _to_record([f for each in results for f in each.findings], level) | corrupt
+            if against is not None:
+                compared = StoreComparison(
+                    self._spec, self.workers, against, listener, self._cipher, self._notify
+                ).run(backup_dir, description, meta, *self._chain(name, meta, against))
+                differences, replicas = compared.differences, compared.replicas
+                results += compared.results
+        damages = [*description.findings, *(f for result in results for f in result.findings)]
+        missing, holes, uncovered = self._check_chain(name)
+        damages += missing
+        if not self._allow_gaps:
+            damages += (Finding(REPORT_NAME, None, hole) for hole in holes)
+        damaged_files = {damage.file for damage in damages}
+        files = () if meta is None else meta.files
+        return Verification(
+            name=name,
+            level=level,
+            corrupt=tuple(corrupt.values()),
+            files=len(files),
+            checked_bytes=sum(result.checked_bytes for result in results),
+            # The size check, the content check and the comparison may report the same finding.
+            damages=tuple(dict.fromkeys(damages)),
+            errors=tuple(dict.fromkeys(result.error for result in results if result.error)),
+            seconds=round(time.monotonic() - started_at, 3),
+            differences=differences,
+            replicas=replicas,
+            holes=holes,
+            uncovered=uncovered,
+            part_read=part_read,
+            notices=notices,
+            damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
+            lost=() if description.report is None else description.report.lost,
+            uncertain=() if description.report is None else description.report.uncertain,
+        )
+
+    def verify_log(self, name: str | None = None) -> Verification:
+        """Verify the br log backup `name`, or by default the one at the storage URL itself.
+
+        Raise UsageError if it is not a log backup, or if its key is needed and missing or wrong.
+        """
+        started_at, level, subset = time.monotonic(), self._level, self._subset
+        backup_dir = find_log(self._storage) if name is None else open_backup(self._storage, name)
+        checked = LogChecker(
+            self._storage,
+            backup_dir,
+            self._log_keys,
+            lambda path: level is not Level.SIZE and (subset is None or subset.has(path)),
+            deep=level is Level.DEEP,
+            joins=level is Level.DEEP and subset is None,
+            work_dir=self._work_dir,
+        ).run()
+        return Verification(
+            backup_dir.name,
+            level,
+            checked.files,
+            checked.checked_bytes,
+            tuple(checked.findings),
+            (),
+            round(time.monotonic() - started_at, 3),
+            part_read=None if subset is None else PartRead(subset.text, checked.files_read),
+            notices=tuple(checked.notices),
+            log_range=checked.range,
+            corrupt=tuple(_to_record(checked.findings, level).values()),
+        )
+
+    def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
+        """Check that the backups on which an incremental backup builds exist and cover its keys.
+
+        Return (missing or corrupt base backups, messages about gaps in the chain, keys that no
+        backup of the chain covered).
+
+        A missing base is not reported if the backup was taken with explicit timestamps and names no
+        base. Nor is it reported if the storage URL points directly at a single br backup.
+        """
+        chains = self.catalog.chains
+        backup = chains.look_up(name)
+        try:
+            chain = chains.chain_of(backup)
+        except UsageError as e:
+            why = str(e).removeprefix(f"{self._storage.url}: ")
+            is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
+            needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
+            return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
+        missing = list(self._missing(chain[:-1]))
+        try:
+            coverage = self._coverage(chain)
+        except (CorruptionError, UsageError):
+            return missing, (), NO_KEYS  # another backup of the chain is corrupt
+        excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
+        return missing, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
+
+    def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
+        """Yield a finding for each of these base backups that is corrupt or has missing files."""
+        new = [each for each in below if each.name not in self._counted]
+        incomplete = find_backups_with_missing_files(
+            self._storage, [each for each in new if each.is_complete]
+        )
+        self._counted |= {each.name: incomplete.get(each.name, each) for each in new}
+        for each in below:
+            if not (found := self._counted[each.name]).is_complete:
+                yield Finding(
+                    META_NAME, None, f"its base backup {found.name} is not usable: {found.remark}"
+                )
+
+    def _coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
+        """Return the key ranges that a backup chain covers, reusing cached results."""
+        known = sum(each.name in self._so_far for each in chain)
+        so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
+        for link in load_chain(self._storage, chain[known:]).links:
+            so_far = self._so_far[link.name] = so_far.with_link(link)
+        return so_far
+
+    def _check_jobs(self, name: str, meta: BackupMeta, level: Level) -> list[CheckJob]:
+        if level is Level.SIZE:
+            return []
+        deep = level is Level.DEEP
+        pairs = group_files_by_range(meta.files, meta.is_raw_kv)
+        if self._subset is not None:
+            pairs = self._subset.of(name, pairs)
+        return [
+            CheckJob(
+                number,
+                self._spec,
+                name,
+                meta.is_raw_kv,
+                deep,
+                files,
+                self._cipher,
+                meta.api_version,
+            )
+            for number, files in enumerate(pairs)
+        ]
+
+    def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
+        """Load the backup chain of an incremental backup, in order to compare it with a store.
+
+        Return (chain, "") on success, (None, reason) if the chain cannot be read, and (None, "")
+        for a full backup.
+        """
+        if not meta.start_version:
+            return None, ""
+        chains = self.catalog.chains
+        try:
+            summaries = chains.chain_of(chains.look_up(name))
+            return read_chain(self._storage, summaries, self._cipher, against.safe_point), ""
+        except (CorruptionError, UsageError) as e:
+            return None, str(e)
+
+
+def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:
+    """Return one finding for each corrupt file that a verification at `level` has found."""
+    by_file: dict[str, OpenFinding] = {}
+    for each in sorted(findings, key=lambda each: each.what != WRONG_HASH):
+        lowest = Level.SHA256 if level is Level.DEEP and each.what == WRONG_HASH else level
+        # The description of an invalid record can quote a key, even of an encrypted backup.
+        message = f"{each.file}: has invalid records" if lowest is Level.DEEP else str(each)
+        found = OpenFinding(FindingKind.FILES, message, time.time(), each.file, lowest.value)
+        by_file.setdefault(each.file, found)
+    return by_file
+
+
+def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
+    if not names:
+        return ()
+    more = f" and {len(names) - _SHOWN_FILES:,} more" if len(names) > _SHOWN_FILES else ""
+    return (
+        "these files are not part of the backup and were ignored: "
+        f"{', '.join(names[:_SHOWN_FILES])}{more}",
+    )

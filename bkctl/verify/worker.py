@@ -1,0 +1,176 @@
+"""Run verification jobs in a worker process, which opens the storage and the store only once."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
+from bkctl.pitr.log.part_reader import DamagedLogError
+from bkctl.process import heartbeat
+from bkctl.process.shortage import describe_failure
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.storage.url import OpenedStorage
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+from bkctl.verify.against.compare_backup import compare_segment
+from bkctl.verify.against.compare_chain import compare_chain
+from bkctl.verify.against.replay_differences import ReplayCounts
+from bkctl.verify.against.replay_range import ReplayReader
+from bkctl.verify.files.file import Finding, PairCheck
+from bkctl.verify.messages import (
+    CheckJob,
+    CompareJob,
+    JobAdvanced,
+    JobResult,
+    JobStarted,
+    ReplayJob,
+    VerifyEvent,
+    VerifyJob,
+)
+
+_REPORT_SECONDS = 0.2
+
+Emit = Callable[[VerifyEvent], None]
+
+
+class _OpenedDatabase:
+    """Caches the RocksDB store that a worker opened last, for comparing further key ranges."""
+
+    def __init__(self) -> None:
+        self._db_dir: Path | None = None
+        self._database: Database | None = None
+
+    def get(self, db_dir: Path, source: Path) -> Database:
+        if self._database is None or self._db_dir != db_dir:
+            if self._database is not None:
+                self._database.close()
+            self._database = open_database(db_dir, source)
+            self._db_dir = db_dir
+        return self._database
+
+
+class _OpenedReplay:
+    """Caches the chains and the log's index for the further key ranges of a comparison."""
+
+    def __init__(self) -> None:
+        self._reader: ReplayReader | None = None
+
+    def get(self, job: ReplayJob) -> ReplayReader:
+        if self._reader is not None and self._reader.spec.token != job.spec.token:
+            self._reader.close()
+            self._reader = None
+        self._reader = self._reader or ReplayReader(job.spec, job.storage, job.log)
+        return self._reader
+
+
+_replayed = _OpenedReplay()
+_storage = OpenedStorage()
+_database = _OpenedDatabase()
+
+
+class _Meter:
+    """Counts the records and bytes that a worker has verified, and reports them periodically.
+
+    `advance` raises CancelledError if the verification has been cancelled.
+    """
+
+    def __init__(self, emit: Emit, cancelled: Callable[[], bool]) -> None:
+        self._emit, self._cancelled = emit, cancelled
+        self._reported_at = time.monotonic()
+        self.kvs = self.plain_bytes = 0
+
+    def advance(self, kvs: int, plain_bytes: int) -> None:
+        self.kvs += kvs
+        self.plain_bytes += plain_bytes
+        if self._cancelled():
+            raise CancelledError(0)
+        now = time.monotonic()
+        if now - self._reported_at >= _REPORT_SECONDS:
+            self._reported_at = now
+            self._emit(JobAdvanced(self.kvs, self.plain_bytes))
+
+
+def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
+    """Verify one key range of a backup, or compare it with a store, in a worker process.
+
+    `emit` receives progress events and then, unless the work is cancelled, one JobResult.
+    """
+    # Reference counting frees everything that the hot loop allocates, so cyclic GC only costs time.
+    gc.disable()
+    emit(JobStarted())
+    meter = _Meter(emit, cancelled)
+    try:
+        if isinstance(job, ReplayJob):
+            result = _replay(job, meter)
+        else:
+            result = _check(job, meter) if isinstance(job, CheckJob) else _compare(job, meter)
+    except CancelledError:
+        return
+    except BkctlError as e:
+        result = JobResult(error=str(e) if e.kind == "other" else f"{e.kind}: {e}")
+    except (OSError, MemoryError) as e:
+        result = JobResult(error=describe_failure(e))
+    emit(result)
+    gc.collect(0)
+
+
+def _check(job: CheckJob, meter: _Meter) -> JobResult:
+    backup_dir = open_backup(_storage.get(job.storage), job.name)
+    check = PairCheck(
+        backup_dir,
+        job.files,
+        is_raw=job.is_raw,
+        deep=job.deep,
+        advance=meter.advance,
+        cipher=job.cipher,
+        api_version=job.api_version,
+    )
+    findings = tuple(check.run())
+    return JobResult(findings, check.checked_bytes, meter.kvs, meter.plain_bytes)
+
+
+def _compare(job: CompareJob, meter: _Meter) -> JobResult:
+    storage = _storage.get(job.storage)
+    heartbeat.note(str(job.source))
+    database = _database.get(job.db_dir, job.source)
+    how = database, job.snapshot, meter.advance, job.cipher
+    if (chain := job.segment.chain) is not None:
+        found = compare_chain(job.segment, chain, partial(open_backup, storage), *how)
+    else:
+        found = compare_segment(job.segment, open_backup(storage, job.name), *how)
+    return JobResult(
+        found.findings,
+        0,
+        meter.kvs,
+        meter.plain_bytes,
+        differing=found.total,
+        differences=found.first,
+        causes=found.causes,
+    )
+
+
+def _replay(job: ReplayJob, meter: _Meter) -> JobResult:
+    def compare(reader: ReplayReader) -> ReplayCounts:
+        if job.store is None:
+            return reader.compare_with_backup(job.keys, job.certainty, meter.advance)
+        heartbeat.note(str(job.store[1]))
+        database = _database.get(*job.store)
+        return reader.compare_with_store(database, job.keys, job.certainty, meter.advance)
+
+    log_damage = ""
+    try:
+        try:
+            counts = compare(_replayed.get(job))
+        except DamagedLogError as e:
+            # The rest of the log shows which rows the damage costs.
+            log_damage, meter.kvs, meter.plain_bytes = str(e), 0, 0
+            counts = compare(_replayed.get(job).salvaging())
+    except DamagedBackupError as e:
+        return JobResult((Finding("some keys were not compared", None, str(e)),))
+    except UsageError as e:
+        return JobResult(obstacle=str(e))
+    return JobResult((), 0, meter.kvs, meter.plain_bytes, replayed=counts, log_damage=log_damage)

@@ -1,0 +1,257 @@
+"""Rows that a log does not have are detected, and healthy logs raise no alarm."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from bkctl.codec.proto import backup_pb2
+from bkctl.history.sources.log import log_history
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.damage import LogSalvage
+from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.witnesses import Witness
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.storage.local import LocalStorage
+from bkctl.storage.url import StorageSpec
+from bkctl.tidb.schema.ingest_record import IngestRecord
+from bkctl.tidb.tablecodec import MAX_TABLE_ID, TablePart, hash_range
+from tests.support.br.archives import BrArchive, schema
+from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import CREATE_TABLE, ddl_job, row_key, table_info
+from tests.support.handmade_backups import put
+
+# `full` and `plain` have the rows 1 and 2 in the base; `full` and `empty` have an index.
+FULL, PLAIN, EMPTY, BARE, NEW = 5, 6, 7, 8, 20
+NAMES = {FULL: "full", PLAIN: "plain", EMPTY: "empty", BARE: "bare", NEW: "new"}
+BASE_TS, END_TS = 10, 100
+
+
+def definition(table_id: int) -> dict:
+    index = {"id": 1, "idx_name": {"O": "k", "L": "k"}, "state": 5}
+    indexes = [index] if table_id in (FULL, EMPTY) else None
+    return table_info(NAMES[table_id], table_id) | {"index_info": indexes}
+
+
+def entry(table_id: int, name: object) -> bytes:
+    return TablePart(table_id, 1).prefix + str(name).encode()
+
+
+class Scene:
+    """A base backup and a log. Unless the task `is_filtered`, the log has an index entry."""
+
+    def __init__(self, folder: Path, *, is_filtered: bool = False) -> None:
+        self.folder, self.cluster = folder, None
+        self.backup("base", BASE_TS, {FULL: {1: 2, 2: 2}, PLAIN: {1: 2, 2: 2}})
+        self.log = LogWriter(folder / "log", 5)
+        if not is_filtered:
+            self.insert(FULL, 50, 12)
+
+    def backup(self, name: str, end_ts: int, rows: dict[int, dict[int, int]]) -> None:
+        """Write a backup of {table ID: {handle: commit timestamp}}."""
+        archive = BrArchive(self.folder / "repo" / name, end_version=end_ts)
+        for table_id in (FULL, PLAIN, EMPTY, BARE):
+            info, part = json.dumps(definition(table_id)).encode(), TablePart(table_id)
+            archive.meta.schemas.append(backup_pb2.Schema(db=schema("shop").db, table=info))
+            own = rows.get(table_id, {}).items()
+            if records := [put(row_key(table_id, n), ts, b"old", ts - 1) for n, ts in own]:
+                archive.add("write", records, (part.prefix, part.end))
+        archive.publish()
+
+    def write(self, table_id: int, handle: int, ts: int) -> None:
+        self.log.put(row_key(table_id, handle), b"new", ts - 1, ts)
+
+    def insert(self, table_id: int, handle: int, ts: int) -> None:
+        self.write(table_id, handle, ts)
+        self.log.put(entry(table_id, handle), b"0", ts - 1, ts)
+
+    def delete(self, table_id: int, handle: int, ts: int) -> None:
+        self.log.delete(row_key(table_id, handle), ts - 1, ts)
+
+    def create(self, query: str = "", **job: object) -> None:
+        self.log.meta(b"DB:2", b"Table:%d" % NEW, definition(NEW), 14)
+        self.log.job(1, ddl_job(CREATE_TABLE, NEW, NEW, 13) | {"query": query} | job, 15)
+
+    def allocate(self, table_id: int, value: int, ts: int) -> None:
+        self.log.put(hash_range(b"DB:2", b"TID:%d" % table_id)[0], b"%d" % value, ts - 1, ts)
+
+    def gaps(self, at: int = END_TS, salvage: LogSalvage | None = None) -> str:
+        """Return the reasons for which a replay lacks keys."""
+        spec = StorageSpec("local", str(self.folder / "repo"))
+        request = ReplayRequest(spec, "base", at, None, None, select_keys(None))
+        log = self._open().salvaging(salvage) if salvage else self._open()
+        with replaying(request, log, self.cluster) as replay:
+            self.warnings = replay.warnings
+            return "\n".join(gap.reason for gap in replay.gaps)
+
+    def doubted(self, table_id: int, start_ts: int = BASE_TS) -> list[int]:
+        """Return the handles of the changed rows whose old values are doubtful."""
+        repository, rows = LocalStorage(self.folder / "repo"), TablePart(table_id)
+        with log_history(repository, self._open(), start_ts, None, cluster=self.cluster) as history:
+            return [each.key[-1] for each in history.changed(rows.prefix, rows.end) if each.doubt]
+
+    def _open(self):
+        return open_log(LocalStorage(self.log.finish(END_TS)))
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Scene:
+    return Scene(tmp_path)
+
+
+def test_real_inserts_are_proven(scene):
+    scene.write(PLAIN, 3, 20)
+    scene.delete(PLAIN, 4, 20)  # inserted and deleted by one transaction
+    scene.insert(EMPTY, 1, 20)
+    scene.allocate(BARE, 30_000, 19)
+    scene.log.put(row_key(BARE, 1), b"new", 17, 20)
+    scene.write(BARE, 2, 30)
+    assert scene.gaps() == ""
+    assert [scene.doubted(each) for each in (FULL, PLAIN, EMPTY, BARE)] == [[]] * 4
+
+
+def test_an_unproven_insert_is_doubted_but_is_no_gap(scene):
+    scene.write(BARE, 1, 20)
+    assert (scene.gaps(), scene.doubted(BARE)) == ("", [1])
+
+
+def test_a_proof_ends_when_the_table_becomes_empty(scene):
+    scene.write(PLAIN, 3, 18)
+    for handle in (1, 2, 3):
+        scene.delete(PLAIN, handle, 20)
+    scene.write(PLAIN, 1, 30)
+    assert (scene.doubted(PLAIN), scene.doubted(PLAIN, 25)) == ([], [1])
+
+
+@pytest.mark.parametrize("table_id", [FULL, EMPTY])
+def test_a_new_row_without_an_index_entry_was_ingested(scene, table_id):
+    scene.write(table_id, 7, 20)
+    scene.insert(table_id, 8, 30)
+    assert f"`{NAMES[table_id]}` has rows that are in neither" in scene.gaps()
+    # Row 8 may be a REPLACE of an ingested row.
+    assert scene.doubted(table_id, 15) == [7, 8]
+
+
+def test_a_replaced_index_entry_proves_no_insert(scene):
+    scene.insert(EMPTY, 7, 20)
+    scene.log.delete(entry(EMPTY, "old"), 19, 20)
+    assert "`empty`" in scene.gaps()
+    assert scene.doubted(EMPTY) == [7]
+
+
+def test_a_delete_after_the_selected_time_reveals_rows(scene):
+    scene.delete(BARE, 1, 50)
+    assert "`bare`" in scene.gaps(at=40)
+    assert scene.doubted(BARE) == [1]
+
+
+@pytest.mark.parametrize(("value", "is_import"), [(3, True), (30_000, False), (500_000, True)])
+def test_a_counter_that_rises_without_an_insert(scene, value, is_import):
+    scene.allocate(BARE, value, 20)
+    scene.write(BARE, 1, 30)
+    assert ("ID counter" in scene.gaps(), scene.doubted(BARE)) == (is_import, [1])
+
+
+def test_a_table_that_bkctl_restored(scene):
+    scene.create("CREATE TABLE `shop`.`new_restoring_1a2b3c_0` (id INT)")
+    scene.write(NEW, 1, 20)
+    assert "bkctl restore --tidb loaded table `shop`.`new`" in scene.gaps()
+    assert scene.doubted(NEW) == [1]
+
+
+def test_a_table_that_bkctl_restored_in_transactions_is_complete(scene):
+    scene.create("CREATE TABLE `shop`.`new_restoring_1a2b3c_0` (id INT)")
+    scene.log.put(entry(EMPTY, 1), b"0", 17, 18)
+    for table_id in (NEW, EMPTY):
+        scene.write(table_id, 1, 20)
+    record = IngestRecord(21, (NEW, EMPTY), is_logged=True)
+    scene.log.put(record.key, record.value, 22, 23)
+    scene.write(EMPTY, 1, 30)
+    assert (scene.gaps(), scene.doubted(EMPTY, 25)) == ("", [])
+
+
+def test_a_table_that_bkctl_overwrote(scene):
+    record = IngestRecord(20, (PLAIN,))
+    scene.log.put(record.key, record.value, 21, 22)
+    scene.write(PLAIN, 1, 18)
+    scene.write(PLAIN, 2, 25)
+    for handle in (1, 2, 3):
+        scene.write(PLAIN, handle, 40)
+    assert scene.gaps(at=19) == ""
+    assert "bkctl restore --as-new loaded table `shop`.`plain`" in scene.gaps(at=20)
+    assert scene.doubted(PLAIN, 30) == [1, 3]
+
+
+def test_a_later_backup_has_rows_that_the_log_lacks(scene):
+    scene.write(PLAIN, 1, 40)
+    scene.backup("later", 60, {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 40, 2: 30}})
+    assert scene.gaps(at=25) == ""
+    assert scene.gaps(at=35).startswith("table `shop`.`plain` has rows that are in neither")
+    assert scene.doubted(PLAIN) == [1]
+
+
+def test_the_cluster_has_rows_that_the_log_lacks(scene):
+    commits = [(row_key(BARE, 1), 30), (row_key(FULL, 50), 12), (row_key(FULL, 51), END_TS + 1)]
+    scene.cluster = Witness(
+        "the cluster", lambda keys, _: (each for each in commits if each[0] in KeySet((keys,)))
+    )
+    [reason] = scene.gaps().splitlines()
+    assert "`bare`" in reason
+    assert "the cluster has rows" in reason
+
+
+def test_a_filter_shows_in_an_insert_without_index_entries(tmp_path):
+    scene = Scene(tmp_path, is_filtered=True)
+    scene.write(FULL, 1, 18)
+    assert scene.gaps() == ""
+    scene.write(FULL, 3, 20)
+    gaps = scene.gaps()
+    assert "may lack writes to table `shop`.`plain`" in gaps
+    assert "writes to table `shop`.`full`" not in gaps
+    assert "index `k` of table `shop`.`full` is not observed" in gaps
+    assert scene.doubted(FULL) == []
+
+
+@pytest.mark.parametrize("has_job_table", [False, True])
+def test_a_filter_shows_in_ddl_without_its_job_table(tmp_path, has_job_table):
+    scene = Scene(tmp_path, is_filtered=True)
+    scene.create(seq_num=1)
+    if has_job_table:
+        scene.write(MAX_TABLE_ID - 2, 1, 13)
+    assert ("writes to table `shop`.`new`" in scene.gaps()) != has_job_table
+
+
+def test_the_ranges_of_the_task_decide(tmp_path):
+    scene = Scene(tmp_path, is_filtered=True)
+    rows = (TablePart(each).prefix for each in (FULL, EMPTY, BARE))
+    observed = KeySet.of(KeyRange(each, each[:-1] + b"s") for each in rows)
+    scene.cluster = Witness("the cluster", lambda keys, ts: iter(()), observed)
+    [reason] = scene.gaps().splitlines()
+    assert "`shop`.`plain`, because the log backup task does not observe it" in reason
+
+
+@pytest.mark.parametrize("at", [50, END_TS])
+@pytest.mark.parametrize("has_metadata", [False, True])
+def test_skipped_damage_is_not_refused_as_a_filter(tmp_path, at, has_metadata):
+    scene, salvage = Scene(tmp_path, is_filtered=True), LogSalvage()
+    scene.log.put(entry(FULL, 3), b"0", 19, 20)
+    scene.log.flush()
+    next(tmp_path.rglob("*.log")).unlink()
+    if not has_metadata:
+        next(tmp_path.rglob("*.meta")).write_bytes(b"")
+    scene.write(FULL, 3, 20)
+    assert scene.gaps(at, salvage) == ""
+    uncertain = KeySet.of(each.keys for each in salvage.losses)
+    assert (entry(FULL, 3) in uncertain, row_key(PLAIN, 1) in uncertain) == (True, not has_metadata)
+
+
+def test_later_damage_does_not_hide_a_filter(tmp_path):
+    scene = Scene(tmp_path, is_filtered=True)
+    scene.write(FULL, 3, 20)
+    scene.log.finish(END_TS)
+    later = f"{1:032X}-d{80:016X}l{80:016X}u{90:016X}.meta"
+    (tmp_path / "log/v1/backupmeta" / later).write_bytes(b"")
+    assert "may lack writes to table `shop`.`plain`" in scene.gaps(50)
+    assert "cannot look for signs of ingested rows" in scene.warnings[0]

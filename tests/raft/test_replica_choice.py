@@ -1,0 +1,221 @@
+"""Tests the rules for selecting a Region's replica, one case at a time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
+from bkctl.raft.replica_choice import Choice, choose
+
+THREE = (1, 2, 3)
+
+
+def replica_status(log: tuple[int, int] = (6, 10), **facts: Any) -> ReplicaStatus:
+    """A voter's standing; peers have their store's number as an id unless they are given."""
+    voters = facts.pop("voters", THREE)
+    values: dict[str, Any] = {
+        "region_id": 2,
+        "state": "normal",
+        "role": "voter",
+        "conf_ver": 1,
+        "version": 1,
+        "start_key": b"",
+        "end_key": b"",
+        "voters": voters,
+        "outgoing": (),
+        "applied": 5,
+        "applied_to": 5,
+        "commit": 5,
+        "last_index": log[1],
+        "last_term": log[0],
+        "term": log[0],
+        "entries": 0,
+        "size": 0,
+        "completeness": Completeness.UNKNOWN,
+        "trouble": "",
+        "peer_ids": tuple((store, store) for store in voters),
+    }
+    return ReplicaStatus(**(values | facts))
+
+
+def gone(**facts: Any) -> ReplicaStatus:
+    """What is left of a replica that was removed."""
+    return replica_status((0, 5), state="tombstone", **facts)
+
+
+ABSENT = replica_status((0, 0), state="absent", role="none", voters=(), conf_ver=0, version=0)
+
+
+def choose_of(
+    stores: dict[int, list[ReplicaStatus]], *, allow_minority: bool = False
+) -> dict[int, Choice]:
+    return choose([*stores.values()], [*stores], allow_minority=allow_minority)
+
+
+def chosen(stores: dict[int, list[ReplicaStatus]], region_id: int = 2) -> Choice:
+    return choose_of(stores)[region_id]
+
+
+def store_of(choice: Choice, stores: dict[int, list[ReplicaStatus]]) -> int | None:
+    return None if choice.best is None else [*stores][choice.best.number]
+
+
+def test_newest_log_of_a_quorum_is_selected() -> None:
+    stores = {1: [replica_status((6, 20))], 3: [replica_status((7, 9))]}
+    choice = chosen(stores)
+    assert store_of(choice, stores) == 3
+    assert (choice.has_majority, choice.unfit, choice.decided) == (True, "", (1,))
+
+
+def test_logs_with_the_newest_term_all_count_as_committed() -> None:
+    stores = {
+        1: [replica_status((7, 20))],
+        2: [replica_status((7, 9))],
+        3: [replica_status((6, 30))],
+    }
+    choice = chosen(stores)
+    assert store_of(choice, stores) == 1
+    assert sorted(choice.decided) == [0, 1]
+
+
+def test_missing_quorum_is_reported() -> None:
+    choice = chosen({2: [replica_status()]})
+    assert choice.lacking == (
+        "no Raft quorum: 1 of the Region's 3 voters are available, fewer than a majority; "
+        "missing: store 1, 3"
+    )
+
+
+def test_half_of_the_voters_is_not_a_quorum() -> None:
+    assert not chosen({1: [replica_status(voters=(1, 2))]}).has_majority
+
+
+def test_joint_consensus_needs_both_quorums() -> None:
+    joint: dict[str, Any] = {"voters": (3, 4, 5), "outgoing": THREE}
+    assert chosen({n: [replica_status(**joint)] for n in (1, 3, 4)}).has_majority
+    assert not chosen({n: [replica_status(**joint)] for n in (1, 2, 3)}).has_majority
+    assert not chosen({n: [replica_status(**joint)] for n in (3, 4, 5)}).has_majority
+
+
+def test_learners_do_not_count_toward_the_quorum() -> None:
+    stores = {
+        1: [replica_status((6, 10))],
+        2: [replica_status((6, 11))],
+        4: [replica_status((9, 99), role="learner")],
+    }
+    choice = chosen(stores)
+    assert store_of(choice, stores) == 2
+    assert not chosen({n: s for n, s in stores.items() if n != 1}).has_majority
+
+
+def test_a_witness_with_the_newest_log_has_nothing_to_read() -> None:
+    witness = replica_status((7, 11), role="witness")
+    choice = chosen({1: [replica_status((7, 10))], 2: [witness]})
+    assert "witness" in choice.unfit
+    stores = {2: [witness], 1: [replica_status((7, 11))]}
+    choice = chosen(stores)
+    assert (store_of(choice, stores), choice.unfit) == (1, "")
+
+
+def test_newest_replica_is_unreadable_while_it_waits_for_its_data() -> None:
+    choice = chosen({1: [replica_status((7, 10))], 2: [replica_status((7, 11), state="applying")]})
+    assert "is waiting for its data" in choice.unfit
+
+
+def test_merged_region_is_omitted() -> None:
+    merged = gone(version=4, conf_ver=2, merge_target=(9, 3))
+    stale = replica_status((6, 99), version=3)
+    assert choose_of({1: [merged], 2: [stale], 3: [stale]}) == {}
+    merging = replica_status(version=4, conf_ver=2, state="merging", merge_target=(9, 3))
+    assert choose_of({2: [merging], 1: [merged], 3: [merging]}) == {}
+
+
+def test_stale_replica_is_ignored_if_others_have_newer_membership() -> None:
+    removed = gone(conf_ver=5, role="none", voters=(4, 5, 6))
+    choice = chosen({1: [removed], 2: [removed], 3: [replica_status()]})
+    assert choice.best is None
+    assert not choice.has_majority
+
+
+def test_removed_replica_does_not_count_toward_the_quorum() -> None:
+    # Removed before they heard why: by their records they still vote.
+    removed = gone(conf_ver=1)
+    choice = chosen({1: [removed], 2: [removed], 3: [replica_status(version=2)]})
+    assert choice.lacking == (
+        "no Raft quorum: 1 of the Region's 3 voters are available, fewer than a majority; missing: "
+        "store 1 (its replica was removed), 2 (its replica was removed)"
+    )
+
+
+def test_peer_not_yet_created_counts_as_available_with_an_empty_log() -> None:
+    ids = ((1, 1), (2, 22), (3, 3))
+    now = replica_status(conf_ver=5, peer_ids=ids)
+    # The one before it was removed, be it by its own log or not.
+    for before in (gone(conf_ver=1), gone(conf_ver=2, role="none", voters=(1, 3))):
+        assert chosen({1: [now], 2: [before]}).has_majority
+    assert chosen({1: [now], 2: []}).has_majority
+    assert chosen({1: [now], 2: [ABSENT]}).has_majority
+
+
+def test_a_removed_replica_with_the_newest_record_does_not_end_the_region() -> None:
+    removed = gone(conf_ver=6, role="learner", peer_ids=((1, 1), (2, 2), (3, 3), (4, 4)))
+    stores = {1: [replica_status()], 2: [replica_status((6, 11))], 4: [removed]}
+    choice = chosen(stores)
+    assert store_of(choice, stores) == 2
+    assert choice.has_majority
+
+
+def test_region_that_is_only_in_raft_logs_is_not_selected() -> None:
+    assert choose_of({1: [ABSENT], 2: [ABSENT]}) == {}
+
+
+def test_equal_logs_prefer_a_replica_with_data_then_the_first_store() -> None:
+    stores = {1: [replica_status(state="applying")], 2: [replica_status()], 3: [replica_status()]}
+    assert store_of(chosen(stores), stores) == 2
+
+
+def test_replica_with_a_replay_error_is_unavailable() -> None:
+    trouble = replica_status((9, 9), trouble="may lose data")
+    stores = {1: [replica_status()], 2: [trouble], 3: [replica_status((6, 11))]}
+    choice = chosen(stores)
+    assert (store_of(choice, stores), choice.has_majority, choice.unfit) == (3, True, "")
+    assert not chosen({1: [replica_status()], 2: [trouble]}).has_majority
+    assert chosen({1: [trouble], 2: [trouble]}).unfit == "may lose data"
+
+
+MERGING: dict[str, Any] = {"state": "merging", "version": 4, "conf_ver": 2, "merge_target": (9, 3)}
+
+
+def test_merging_region_is_read_if_its_target_is_unchanged() -> None:
+    target = replica_status(region_id=9, version=3)
+    pair = [replica_status(**MERGING), target]
+    assert chosen({1: pair, 2: pair}).unfit == ""
+
+
+def test_merging_region_with_an_unknown_target_may_be_merged() -> None:
+    source = replica_status(**MERGING)
+    elsewhere = replica_status(region_id=9, version=3, voters=(3, 4, 5))
+    for others in ([], [elsewhere], [gone(region_id=9, version=3)]):
+        found = chosen({1: [source, *others], 2: [source, *others]})
+        assert "may already have been merged" in found.unfit
+        stores = {1: [source, *others], 2: [source, *others]}
+        assert choose_of(stores, allow_minority=True)[2].unfit == ""
+
+
+def test_region_may_be_merged_if_its_target_changed_on_a_store_without_it() -> None:
+    moved = replica_status(region_id=9, version=7, voters=(4, 5, 6))
+    source = replica_status(**MERGING)
+    stores = {1: [source], 2: [source], 4: [moved], 5: [moved]}
+    assert "has changed since" in chosen(stores).unfit
+    # Where it is, the other's log would have merged it.
+    changed = replica_status((9, 9), region_id=9, version=7)
+    stores = {1: [source, changed], 2: [source], 3: [replica_status(version=3)]}
+    assert chosen(stores).unfit == ""
+
+
+def test_merge_uncertainty_propagates_along_a_chain_of_merges() -> None:
+    first = replica_status(**MERGING)
+    second = replica_status(region_id=9, state="merging", version=3, merge_target=(11, 2))
+    found = choose_of({1: [first, second], 2: [first, second]})
+    assert "Region 11" in found[9].unfit
+    assert "Region 9" in found[2].unfit
