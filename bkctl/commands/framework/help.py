@@ -11,8 +11,8 @@ IS_ALL = "bkctl.help_all"
 _MOST_EXAMPLES = 3
 # The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
-    "backup": "--topology --db --region-map --storage --incremental --full-every --end-ts --name "
-    "--resume --filter --pd --resolve-locks --allow-minority --jobs",
+    "backup": "--topology --db --region-map --storage --incremental --full-every --start-ts "
+    "--end-ts --name --resume --filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
     "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --topology "
     "--storage --log",
