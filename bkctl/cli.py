@@ -95,7 +95,7 @@ COMMANDS = {
     "regions": "Show the Regions of TiKV stores, or check a Region map file.",
     "restore": "Restore a backup into a cluster or a RocksDB directory.",
     "scan": "Read a key range from a backup without restoring it.",
-    "seal": "Finalize a backup taken per store with bkctl backup --part.",
+    "seal": "Publish a backup taken per store with bkctl backup --part.",
     "show": "Show the time range, statistics and files of one backup.",
     "status": "Show whether the backups can be restored, and to which times.",
     "tag": "Add or remove backup tags, which prune --keep-tag uses.",

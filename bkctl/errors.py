@@ -143,7 +143,7 @@ class LowSpaceError(ShortageError):
 
 
 class RangesFailedError(BkctlError):
-    """Some key ranges could not be backed up, so the backup was not finalized.
+    """Some key ranges could not be backed up, so the backup was not published.
 
     The finished ranges are kept, so that the backup can be resumed.
     """
@@ -173,7 +173,7 @@ class CancelledError(BkctlError):
     `signum` is the signal's number (1, 2 or 15), and the exit code is 128 + `signum`.
     """
 
-    def __init__(self, signum: int, outcome: str = "no backup was finalized") -> None:
+    def __init__(self, signum: int, outcome: str = "no backup was published") -> None:
         super().__init__(f"interrupted; {outcome}")
         self.signum = signum
 

@@ -1,1 +1,1 @@
-"""Back up TiKV stores: plan the key ranges, scan them in workers, and finalize the backup."""
+"""Back up TiKV stores: plan the key ranges, scan them in workers, and publish the backup."""

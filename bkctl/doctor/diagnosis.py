@@ -113,13 +113,13 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
         # If damage has cost a quorum, only --skip-damaged reports the keys that are in doubt.
         if not trial.error and (trial.is_complete or is_intact or rescue.skips_damaged):
             break
-    finalized = [(rescue, trial) for rescue, trial in tried if not trial.error]
-    if not finalized:
+    published = [(rescue, trial) for rescue, trial in tried if not trial.error]
+    if not published:
         trial = next(trial for rescue, trial in tried if rescue.skips_damaged)
         return Diagnosis(checked, None, trial, trial.error)
-    rescue, trial = finalized[-1]
-    if _missing(finalized[0][1]) == _missing(trial):
-        rescue, trial = finalized[0]
+    rescue, trial = published[-1]
+    if _missing(published[0][1]) == _missing(trial):
+        rescue, trial = published[0]
     notes: tuple[str, ...] = ()
     if trial.lost and not rescue.rebuilds and any(each.has_lost_records for each in rescue.stores):
         wider, wider_trial = _try(replace(rescue, rebuilds=True), try_out, is_last=True)

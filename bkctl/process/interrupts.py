@@ -1,6 +1,6 @@
 """Handles termination signals, and ignores them once a command's outcome is final ("settled").
 
-A command that has succeeded (for example, a backup that is finalized) must not exit with an
+A command that has succeeded (for example, a backup that is published) must not exit with an
 interrupt code because a signal arrived during cleanup. Every signal handler therefore checks
 `is_settled` first. This module imports only built-in modules.
 """
@@ -38,7 +38,7 @@ def settle() -> None:
 @contextlib.contextmanager
 def settling() -> Iterator[None]:
     """Keep Ctrl-C and other termination signals from interrupting a command's last step, such as
-    finalizing a backup.
+    publishing a backup.
 
     Run the step in the `with` block, and keep it short. If the step succeeds, the command is done,
     so signals are ignored from then on, including any that arrived meanwhile. If the step raises,

@@ -270,7 +270,7 @@ def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> N
         assert not (tmp_path / "repo" / "b" / "backupmeta").exists()
 
 
-def test_cancelled_backup_is_not_finalized(tmp_path: Path) -> None:
+def test_cancelled_backup_is_not_published(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     report = cut_short(store, tmp_path / "repo", end_ts=440000000001000000, name="b", batch_size=1)
     assert report.status == "cancelled"

@@ -1,4 +1,4 @@
-"""Test that a finalized backup has no SST files of ranges that were read again."""
+"""Test that a published backup has no SST files of ranges that were read again."""
 
 from __future__ import annotations
 

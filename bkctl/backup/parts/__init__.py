@@ -1,1 +1,1 @@
-"""Back up each store on its own machine (`--part`), and finalize the result (`seal`)."""
+"""Back up each store on its own machine (`--part`), and publish the result (`seal`)."""

@@ -31,8 +31,8 @@ last full backup is older than --full-every. If GC may have removed deletes, bkc
 store with the base backup, which is slower but equally exact. To avoid that, --pd with --gc-ttl 25h
 keeps a service GC safe point from one nightly backup to the next.
 
-A backup is finalized atomically, and only if every key range succeeds and all keys are covered.
---allow-gaps finalizes it anyway and lists the uncovered keys. If one of several stores is corrupt,
+A backup is published atomically, and only if every key range succeeds and all keys are covered.
+--allow-gaps publishes it anyway and lists the uncovered keys. If one of several stores is corrupt,
 its keys are read from other replicas. If no replica has them, --skip-damaged backs up the data that
 is still readable (docs/rescue.md).
 
@@ -55,12 +55,12 @@ Example:
   bkctl backup --executor dask://scheduler:8786 --cluster cluster.toml
 
 \b
-Exit codes: 0 backup finalized; 1 failure; 2 invalid option or unreadable
+Exit codes: 0 backup published; 1 failure; 2 invalid option or unreadable
 input, nothing was started; 3 some key ranges failed, the backup is not
-finalized, and finished ranges are kept for --resume; 4 like 3, but all ranges
+published, and finished ranges are kept for --resume; 4 like 3, but all ranges
 failed because of transaction locks; 6 another run is backing up this store or
-holds the repository lock, nothing was started; 7 finalized, but some Regions
-had no Raft quorum (--allow-minority); 8 finalized, but some keys are lost or
+holds the repository lock, nothing was started; 7 published, but some Regions
+had no Raft quorum (--allow-minority); 8 published, but some keys are lost or
 uncertain (--skip-damaged); 129/130/143 interrupted.
 """
 

@@ -1,4 +1,4 @@
-"""`bkctl seal`: finalizes a backup whose per-store backups were taken on several machines."""
+"""`bkctl seal`: publishes a backup whose per-store backups were taken on several machines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ stores seal the backup themselves.
 First run bkctl backup --part on each store's machine. All per-store backups must have the same
 cluster, time range and options. For each Region, seal selects a replica from the recorded Raft
 states, and checks that its store backed up the Region in that state. Files are verified by their
-hashes. If anything is missing, the backup is not finalized, and seal prints the command to run for
+hashes. If anything is missing, the backup is not published, and seal prints the command to run for
 each affected store. It is safe to run seal again.
 
 \b
@@ -41,10 +41,10 @@ Example:
   bkctl seal nightly-1 --storage s3://b/x                         # then on any machine
 
 \b
-Exit codes: 0 backup finalized; 1 failure; 2 no such backup, or invalid option;
-3 data is missing, and the backup is not finalized; 4 like 3, but only because
+Exit codes: 0 backup published; 1 failure; 2 no such backup, or invalid option;
+3 data is missing, and the backup is not published; 4 like 3, but only because
 of transaction locks; 6 a per-store backup or another run is still in progress;
-7 finalized, but some Regions had no Raft quorum (backup --allow-minority);
+7 published, but some Regions had no Raft quorum (backup --allow-minority);
 129/130/143 interrupted.
 """
 

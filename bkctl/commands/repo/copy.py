@@ -28,7 +28,7 @@ HELP = """\
 SRC and DST are repository URLs, in the same form as --storage. Without NAME, every complete backup
 that is missing from DST is copied. With NAME (latest is the newest), that backup and its base
 backups are copied. Pins and tags are copied too. Every file is checked against the SHA-256 in
-backupmeta during the copy; a corrupt backup, and any backup that depends on it, is not finalized in
+backupmeta during the copy; a corrupt backup, and any backup that depends on it, is not published in
 DST. Files are copied as they are stored. An encryption key is needed only for backups that br
 encrypted, to read their list of files. Each run updates the copy of a br log backup.
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 HELP = """\
 NAME is the last backup of the chain; the default, latest, is the newest in the repository. No store
 is read. The result has the same records, counts and checksum as a full backup taken at that
-timestamp. Every file is verified, and the result is not finalized if one is corrupt. The
+timestamp. Every file is verified, and the result is not published if one is corrupt. The
 chain is left unchanged, but restore and later incremental backups use the merged backup. If the
 chain is already a single full backup, merge does nothing and succeeds.
 
@@ -144,7 +144,7 @@ def _merge(
     from bkctl.ui.progress.listeners import make_listener
 
     load_backend(request.storage)
-    # Report inside the block, so that a signal after finalizing does not change the outcome.
+    # Report inside the block, so that a signal after publishing does not change the outcome.
     with (
         backup_workers(request.jobs, starts_now=cluster is None) as executor,
         reading_hosts(cluster, request.storage) as hosts,

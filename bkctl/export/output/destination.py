@@ -46,7 +46,7 @@ Wide = dict[int, frozenset[int]]
 
 
 class Destination:
-    """The directory of an export, with the operations to lock, resume and finalize it."""
+    """The directory of an export, with the operations to lock, resume and complete it."""
 
     def __init__(self, storage: Storage, name: str) -> None:
         self.storage, self.name = storage, name
@@ -182,7 +182,7 @@ class Destination:
         found = {info.name for info in self.backup_dir.list_files()}
         if missing := sorted(wanted - found):
             raise StorageError(
-                f"{self.where}: cannot finalize the export: {missing[0]} is gone, although the "
+                f"{self.where}: cannot complete the export: {missing[0]} is gone, although the "
                 "export wrote this file. Check whether another process deletes files in this "
                 "directory"
             )

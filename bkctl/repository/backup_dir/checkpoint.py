@@ -11,7 +11,7 @@
 
 A record is written after the files of its ranges are saved, so a range is finished once its record
 exists. Small ranges share a record. Keys, hashes and IVs are hexadecimal. Records are removed when
-the backup is finalized. A per-store backup keeps its records in its own directory, with the state
+the backup is published. A per-store backup keeps its records in its own directory, with the state
 of the Region replica that each range was read from (`as_of`). An `unchanged` range has no files,
 because the base backup has its data.
 

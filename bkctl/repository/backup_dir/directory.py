@@ -175,7 +175,7 @@ class BackupDir:
     def write_index(self, file_name: str, data: bytes) -> None:
         """Write one of the additional files that hold metadata too large for backupmeta itself.
 
-        Call this before the backup is finalized.
+        Call this before the backup is published.
         """
         self._storage.write(self.object_name(file_name), data)
 
@@ -184,13 +184,13 @@ class BackupDir:
         self._storage.delete_all(self.object_name(name) for name in file_names)
 
     def write_report(self, report: Report) -> None:
-        """Write report.json for a run that ends without finalizing the backup."""
+        """Write report.json for a run that ends without publishing the backup."""
         self._storage.write(self.object_name(REPORT_NAME), report.to_json())
 
     def publish(
         self, meta: BackupMeta, report: Report, check: Callable[[], None] = lambda: None
     ) -> Report:
-        """Finalize the backup by writing report.json and then, atomically, backupmeta.
+        """Publish the backup by writing report.json and then, atomically, backupmeta.
 
         Return the stored report, which includes the hash of backupmeta. `check` is called between
         the two writes, and may raise to stop the run. Signals are ignored once the write of
@@ -215,10 +215,10 @@ class BackupDir:
         return report
 
     def publish_copy(self, data: bytes, check: Callable[[], None]) -> None:
-        """Finalize a copied backup by writing `data` as its backupmeta.
+        """Publish a copied backup by writing `data` as its backupmeta.
 
         All other files must already be present. `check` is called before the write, and raises if
-        the run may no longer finalize. Raise StorageError or CorruptionError if a file is missing
+        the run may no longer publish. Raise StorageError or CorruptionError if a file is missing
         or the metadata is invalid.
         """
         written = decrypt_meta(StoredObject.of_bytes(data), self._storage.meta_cipher)
@@ -232,8 +232,8 @@ class BackupDir:
     def _retain_files(self, meta: BackupMeta, check: Callable[[], None]) -> None:
         """Protect the backup's files from deletion with object lock, if the storage uses it.
 
-        This is done only when the backup is finalized, because an unfinished run may need to delete
-        its files. The callback `check` raises if the run may no longer finalize the backup.
+        This is done only when the backup is published, because an unfinished run may need to delete
+        its files. The callback `check` raises if the run may no longer publish the backup.
         """
         if not self._storage.retains:
             return
@@ -262,7 +262,7 @@ class BackupDir:
                     name,
                     (
                         f"{found}, but a file of {file.size} bytes was saved; the backup was not "
-                        "finalized"
+                        "published"
                     ),
                     "check whether another process modifies the backup directory",
                 )
@@ -277,7 +277,7 @@ class BackupDir:
         self._storage.delete_all(name for name in found if name not in own)
 
     def is_complete(self) -> bool:
-        """Return whether the backup is finalized, that is, whether backupmeta exists."""
+        """Return whether the backup is published, that is, whether backupmeta exists."""
         return self._storage.stat(self.object_name(META_NAME)) is not None
 
     def read_meta(self) -> BackupMeta:

@@ -2,7 +2,7 @@
 
     <backup name>/tags.json    {"pinned": true, "tags": ["monthly"], "token": "9f3c..."}
 
-They are stored in their own file, which br ignores, because a finalized backupmeta never changes.
+They are stored in their own file, which br ignores, because a published backupmeta never changes.
 Updates use compare-and-swap, so that concurrent changes are not lost; the random token makes every
 version distinct. A backup without a pin or tags has no such file.
 """

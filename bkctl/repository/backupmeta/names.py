@@ -9,7 +9,7 @@ repository/
     *.sst          {store}_{region}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst;
                    in a distributed backup, a six-digit writer number follows the time
     report.json    the run's report
-    checkpoint/    records of finished ranges, until the backup is finalized
+    checkpoint/    records of finished ranges, until the backup is published
     parts/         the state of per-store backups, until the backup is sealed
     parts-done/    the ranges that each per-store backup has finished
     backupmeta     the list of files; written last

@@ -1,6 +1,6 @@
 """Parse the cloud URL options that protect a backup's files from deletion.
 
-retain        the retention period, counted from when the backup is finalized: 30d, 12w
+retain        the retention period, counted from when the backup is published: 30d, 12w
 retain-mode   governance   a privileged user can end the retention early; the default
               compliance   no user can end it early, not even the account's owner
 

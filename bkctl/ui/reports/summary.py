@@ -8,9 +8,9 @@ from bkctl.ui.terminal.output import Page
 
 
 def print_outcome(page: Page, report: Report) -> None:
-    """Print a backup's name, its storage URL, and whether it was finalized.
+    """Print a backup's name, its storage URL, and whether it was published.
 
-    A backup is finalized, and can be restored, once its backupmeta has been written.
+    A backup is published, and can be restored, once its backupmeta has been written.
     """
     state = "published" if report.is_published else "nothing is published"
     if report.status != "ok":

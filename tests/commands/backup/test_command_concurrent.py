@@ -121,7 +121,7 @@ def test_a_stale_lock_is_replaced_with_a_notice(
         assert storage.stat("bkctl.lock") is None
 
 
-def test_a_backup_that_lost_its_lock_is_not_finalized(
+def test_a_backup_that_lost_its_lock_is_not_published(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     repository = tmp_path / "repository"

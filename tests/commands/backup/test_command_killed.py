@@ -222,7 +222,7 @@ def test_a_signal_during_worker_startup_leaves_no_worker(script: str, tmp_path: 
 
 
 @pytest.mark.parametrize("signum", some(signal.SIGTERM, soak=(signal.SIGINT,)))
-def test_a_signal_after_finalizing_changes_nothing(signum: signal.Signals, tmp_path: Path) -> None:
+def test_a_signal_after_publishing_changes_nothing(signum: signal.Signals, tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     done = subprocess.run(
         [
@@ -243,7 +243,7 @@ def test_a_signal_after_finalizing_changes_nothing(signum: signal.Signals, tmp_p
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGINT, 130), soak=((signal.SIGTERM, 143),))
 )
-def test_interrupting_sets_the_exit_code_and_finalizes_nothing(
+def test_interrupting_sets_the_exit_code_and_publishes_nothing(
     signum: signal.Signals, code: int, duration: float, tmp_path: Path
 ) -> None:
     rng = random.Random(int(signum))

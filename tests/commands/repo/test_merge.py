@@ -219,7 +219,7 @@ def test_a_killed_merge_never_looks_complete(week: Path, duration: float) -> Non
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGTERM, 143), soak=((signal.SIGINT, 130),))
 )
-def test_interrupting_cleans_up_and_finalizes_nothing(
+def test_interrupting_cleans_up_and_publishes_nothing(
     signum: signal.Signals, code: int, week: Path, duration: float
 ) -> None:
     rng = random.Random(int(signum))

@@ -246,7 +246,7 @@ def test_an_unwritable_metrics_file_fails_before_the_backup(night: Night) -> Non
     assert report["errors"][0]["message"] == line
 
 
-def test_a_late_metrics_failure_leaves_the_backup_finalized(night: Night) -> None:
+def test_a_late_metrics_failure_leaves_the_backup_published(night: Night) -> None:
     folder = night.base / "textfile"
     folder.mkdir()
     # Its region map comes when the metrics' place has been looked at.

@@ -212,7 +212,7 @@ def test_deferred_signals_are_handled_if_the_last_step_fails(
     arguments, outcome = runs.arguments("backup", "b")
     done = runs.run(_SIGNALLED_IN_STEP, arguments, WHEN="failing", SIGNUM=int(signum))
     assert done.returncode == CODES[signum], done.stderr
-    assert "bkctl: interrupted; no backup was finalized\n" in done.stderr
+    assert "bkctl: interrupted; no backup was published\n" in done.stderr
     assert not outcome.exists()
 
 

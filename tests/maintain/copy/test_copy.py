@@ -201,7 +201,7 @@ def test_files_of_an_earlier_copy_are_kept_if_they_are_valid(source: Path, targe
     assert tree(target / "full") == tree(source / "full")
 
 
-def test_a_corrupt_backup_and_its_dependents_are_not_finalized(source: Path, target: Path) -> None:
+def test_a_corrupt_backup_and_its_dependents_are_not_published(source: Path, target: Path) -> None:
     file = next((source / "incr").glob("*.sst"))
     file.write_bytes(file.read_bytes()[::-1])
     result = copy(asked(source, target))

@@ -76,7 +76,7 @@ def damage_cut(path: Path) -> None:
         ),
     ),
 )
-def test_corruption_is_reported_by_file_name_and_the_merge_is_not_finalized(
+def test_corruption_is_reported_by_file_name_and_the_merge_is_not_published(
     victim: str, damage: Callable[[Path], None], told: str, repository: Path
 ) -> None:
     path = min((repository / victim).glob("*.sst"))
@@ -131,7 +131,7 @@ def test_a_merge_resumes_after_a_corrupt_file_is_repaired(repository: Path) -> N
 
 
 @pytest.mark.thorough
-def test_a_cancelled_merge_is_not_finalized_and_resumes_without_repeating_work(
+def test_a_cancelled_merge_is_not_published_and_resumes_without_repeating_work(
     repository: Path,
 ) -> None:
     told: list[str] = []

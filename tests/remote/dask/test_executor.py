@@ -256,7 +256,7 @@ def begin_with_agents(
     return began, [pid for worker in own for pid in agents_of(worker)]
 
 
-def test_ctrl_c_stops_agents_and_does_not_finalize(
+def test_ctrl_c_stops_agents_and_does_not_publish(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],

@@ -49,7 +49,7 @@ def scratch(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_finalized_backup_is_complete_and_lists_its_contents(
+def test_a_published_backup_is_complete_and_lists_its_contents(
     storage: LocalStorage, scratch: Path
 ) -> None:
     backup_dir = BackupDir(storage, "full")
@@ -205,7 +205,7 @@ def test_an_interrupted_deletion_leaves_no_backupmeta_with_files_missing(
         assert storage.list_folders() == ()
 
 
-def test_finalizing_fails_if_a_file_is_missing_or_truncated(
+def test_publishing_fails_if_a_file_is_missing_or_truncated(
     storage: LocalStorage, scratch: Path
 ) -> None:
     backup_dir = BackupDir(storage, "full")
@@ -222,7 +222,7 @@ def test_finalizing_fails_if_a_file_is_missing_or_truncated(
     assert backup_dir.read_report() is None
 
 
-def test_a_backup_is_finalized_only_once(storage: LocalStorage, scratch: Path) -> None:
+def test_a_backup_is_published_only_once(storage: LocalStorage, scratch: Path) -> None:
     backup_dir = BackupDir(storage, "full")
     take_backup(backup_dir, scratch)
     with pytest.raises(StorageError, match="backupmeta: already exists"):
@@ -230,7 +230,7 @@ def test_a_backup_is_finalized_only_once(storage: LocalStorage, scratch: Path) -
     assert backup_dir.read_meta() == meta_of(*FILES)
 
 
-def test_finalizing_leaves_no_temporary_files(storage: LocalStorage, tmp_path: Path) -> None:
+def test_publishing_leaves_no_temporary_files(storage: LocalStorage, tmp_path: Path) -> None:
     backup_dir = BackupDir(storage, "full")
     backup_dir.claim(b"")
     (storage.staging_dir("full") / "left").write_bytes(b"")

@@ -86,7 +86,7 @@ def test_object_lock_protects_all_files_except_mutable_ones(
     storage.delete("full/tags.json")
 
 
-def test_leftovers_of_an_interrupted_finalization_are_reported(
+def test_leftovers_of_an_interrupted_publication_are_reported(
     storages: list[Storage], tmp_path: Path
 ) -> None:
     storage = storages[0]

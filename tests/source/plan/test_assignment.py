@@ -176,7 +176,7 @@ def test_only_the_locked_keys_are_lost_with_their_primary_key(tmp_path: Path) ->
     assert set(KEYS[6:]) <= set(dict(pairs_of(tmp_path / "repo", "x-partial")))
 
 
-def fail_to_finalize(*_: object) -> None:
+def fail_to_publish(*_: object) -> None:
     raise StorageError("the destination is full")
 
 
@@ -188,7 +188,7 @@ def test_a_resumed_backup_still_reports_keys_with_unresolved_locks(
     for store in make_stores(tmp_path, locks, locks, locks):
         corrupt(store, "write", KEYS[3])
     with monkeypatch.context() as patch:
-        patch.setattr(BackupDir, "publish", fail_to_finalize)
+        patch.setattr(BackupDir, "publish", fail_to_publish)
         assert "the destination is full" in backup(tmp_path, "--skip-damaged")[2]
     code, report, stderr = backup(tmp_path, "--skip-damaged", "--resume")
     assert code == 8, stderr
@@ -216,7 +216,7 @@ def test_an_export_is_not_resumed_if_other_keys_are_lost(
         *("--format", "csv", "--jobs", 1, "--skip-damaged"),
     )
     with monkeypatch.context() as patch:
-        patch.setattr(Destination, "finish", fail_to_finalize)
+        patch.setattr(Destination, "finish", fail_to_publish)
         assert "the destination is full" in bkctl(*command).stderr
     shutil.copytree(intact, stores[0], dirs_exist_ok=True)
     done = bkctl(*command, "--resume")

@@ -94,7 +94,7 @@ class Comparison:
 
 
 def judge(truth: Truth, backup: Path, exit_code: int) -> Verdict:
-    """Judge the finalized backup in the directory `backup`.
+    """Judge the published backup in the directory `backup`.
 
     Files whose recorded totals and checksum equal the truth's for their key range are not decoded.
     """

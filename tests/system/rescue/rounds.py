@@ -18,8 +18,8 @@ from tests.system.rescue.forks import Outcome, run_bkctl, run_captured
 from tests.system.rescue.judge import judge
 from tests.system.rescue.truth import Truth, store_arguments
 
-_FINALIZED = (0, 7, 8)
-"""The exit codes of a backup that was finalized: whole, without a quorum, or partial."""
+_PUBLISHED = (0, 7, 8)
+"""The exit codes of a backup that was published: whole, without a quorum, or partial."""
 
 _DICTIONARIES = {"file-dict", "key-dict"}
 """Without these, an encrypted store cannot be decrypted, so the doctor may have no command."""
@@ -99,8 +99,8 @@ def _rescue(result: Round, truth: Truth, folder: Path, settings: Settings) -> No
     result.exit = outcome.exit
     if not _has_ended_well(result, outcome, "the command"):
         return
-    backup = _finalized(repository)
-    if outcome.exit not in _FINALIZED or backup is None:
+    backup = _published(repository)
+    if outcome.exit not in _PUBLISHED or backup is None:
         result.violations["command-failed"] = outcome.last_words
         return
     verdict = judge(truth, backup, outcome.exit)
@@ -138,7 +138,7 @@ def _has_ended_well(result: Round, outcome: Outcome, what: str) -> bool:
     return outcome.exit is not None and not outcome.has_crashed
 
 
-def _finalized(repository: Path) -> Path | None:
+def _published(repository: Path) -> Path | None:
     return next((meta.parent for meta in repository.glob("*/backupmeta")), None)
 
 
@@ -169,6 +169,6 @@ def _repair_with_ldb(result: Round, truth: Truth, folder: Path) -> None:
     arguments = ["backup", "--db", str(db), "--storage", str(repository), *options]
     outcome = run_bkctl(arguments, folder, "ldb-backup")
     result.ldb_saved, result.ldb_stale = 0.0, 0
-    if outcome.exit is not None and (backup := _finalized(repository)):
+    if outcome.exit is not None and (backup := _published(repository)):
         verdict = judge(truth, backup, outcome.exit)
         result.ldb_saved, result.ldb_stale = verdict.saved, verdict.stale
